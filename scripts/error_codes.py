@@ -113,6 +113,14 @@ class TextResolver:
         self._parents = {child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)}
         self.calls = [node for node in self._parents if isinstance(node, ast.Call)]
 
+    def endings(self, call: ast.Call) -> tuple[str, ...]:
+        """Return the sentences that `ending_with` can add to the error that a call creates."""
+        method = self._parents.get(call)
+        match method and self._parents.get(method):
+            case ast.Call(func=ast.Attribute(attr="ending_with"), args=[sentence]):
+                return self.texts(sentence)
+        return ()
+
     def texts(self, node: ast.expr | None, depth: int = 0) -> tuple[str, ...]:  # noqa: PLR0912
         """Return the texts that an expression can produce, with placeholders for run-time values."""
         found: Iterable[str]
@@ -237,6 +245,8 @@ def find_sites(source: str, module: str) -> Iterator[ErrorSite]:
                     resolver.texts(arguments.get("message")),
                     resolver.texts(arguments.get("fix")),
                 )
+                if endings := resolver.endings(call):
+                    messages = tuple(f"{message} {ending}" for message, ending in product(messages, endings))
                 yield ErrorSite(
                     str(argument.value),
                     tuple(filter(_is_informative, messages)) or messages,

@@ -31,7 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Literal
+from typing import Literal, Self
 
 from celeriac import redaction
 
@@ -81,10 +81,18 @@ class CeleriacError(Exception):
         super().__init__(code, safe_message)
         self.code = code
         self.message = safe_message
+        #: The text for other errors to quote. It omits what `ending_with` adds.
+        self.summary = safe_message.strip().partition("\n")[0].rstrip(".")
         self.at = None if at is None else redaction.shortened(redaction.sanitize_line(at), _MAX_MESSAGE_CHARS)
         self.known = tuple(map(redaction.sanitize_line, known))
         self.fix = None if fix is None else redaction.shortened(redaction.sanitize(fix), _MAX_MESSAGE_CHARS)
         self.is_permanent, self.is_not_found = is_permanent, is_not_found
+
+    def ending_with(self, assurance: str) -> Self:
+        # An assurance such as "Nothing was sent." may be false of an error that quotes this one.
+        self.message += f" {assurance}"
+        self.args = self.code, self.message
+        return self
 
     def __str__(self) -> str:
         lines = [f"{self.code} {self.message}"]

@@ -231,7 +231,7 @@ class StoreLocations:
         try:
             return FormerStore(url, _list_contents(with_coordination(self._plan, url), self._plan))
         except CeleriacError as error:
-            return FormerStore(url, trouble=error.message.splitlines()[0].rstrip("."))
+            return FormerStore(url, trouble=error.summary)
 
 
 def with_coordination(plan: Plan, url: str) -> Plan:

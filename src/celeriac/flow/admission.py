@@ -383,10 +383,10 @@ class FlowAdmission:
                 full = QueueFull(
                     "SEND-022",
                     f'queue "{name}" is full: {length} tasks are ready or blocked, and its max_length is '
-                    f"{max_length}, which leaves no room for {count} more. Nothing was sent.",
+                    f"{max_length}, which leaves no room for {count} more.",
                     queue=name,
                     fix="send again later, raise the tasks' limits, or raise max_length",
-                )
+                ).ending_with("Nothing was sent.")
                 messages = publication.handle_full_queue(full, messages)
                 break
         return messages

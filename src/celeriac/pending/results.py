@@ -28,7 +28,7 @@ class UnavailableStore:
     @property
     def message(self) -> str:
         """The reason, as one line without a final period."""
-        return self.error.message.strip().partition("\n")[0].rstrip(".")
+        return self.error.summary
 
     @property
     def is_unsupported(self) -> bool:

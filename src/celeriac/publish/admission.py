@@ -181,7 +181,7 @@ class Publication:
             return None
         if not isinstance(error, CeleriacError) or not (sent or (in_doubt and error.sent_nothing)):
             return None
-        reason = error.message.removesuffix(" Nothing was sent.")
+        reason = error.summary
         return PartlySent(
             "SEND-021",
             f"{len(sent)} tasks were sent, {len(unsent)} were not, and {len(in_doubt)} may have been: {reason}",

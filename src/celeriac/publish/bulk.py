@@ -74,10 +74,10 @@ def _parse_span(over: timedelta | str | None) -> timedelta | None:
 def _spreading_error(problem: str) -> SendingError:
     return SendingError(
         "SEND-027",
-        f"the calls cannot be spread: {problem}. Nothing was sent.",
+        f"the calls cannot be spread: {problem}.",
         at="send_many(over=…)",
         fix='pass a duration such as "1h", and calls without a countdown or an eta',
-    )
+    ).ending_with("Nothing was sent.")
 
 
 def _app_of_call(call: Call) -> Any:

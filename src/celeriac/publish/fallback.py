@@ -216,10 +216,9 @@ class SpoolOrRaiseFallback:
                 raise self._to_not_sent_error(refusal, sent, left, in_doubt) from refusal
             if not in_doubt:
                 raise
-            reason = refusal.message.removesuffix("Nothing was sent.")
-            unconfirmed = NotSent(refusal.code, reason + _IN_DOUBT, at=refusal.at, fix=refusal.fix)
+            unconfirmed = NotSent(refusal.code, f"{refusal.summary}.", at=refusal.at, fix=refusal.fix)
             unconfirmed.sent_nothing = False
-            raise unconfirmed from refusal
+            raise unconfirmed.ending_with(_IN_DOUBT) from refusal
 
     def _to_not_sent_error(
         self,
@@ -236,10 +235,8 @@ class SpoolOrRaiseFallback:
             (candidate for candidate in (error, error.__cause__) if isinstance(candidate, CeleriacError)),
             None,
         )
-        reason = (str(error) if cause is None else cause.message).strip()
-        # The cause knows only about its own request. This error describes the whole send.
-        reason = reason.removesuffix(" Nothing was sent.")
-        reason = reason.splitlines()[0].rstrip(".") if reason else type(error).__name__
+        first_line = str(error).strip().partition("\n")[0].rstrip(".")
+        reason = cause.summary if cause else first_line or type(error).__name__
         fix = (cause and cause.fix) or "check that the broker is running and reachable"
         if in_doubt and (size := body_bytes(left[0])) > LARGE_BYTES:
             reason += f", while sending {size / 2**20:.1f} MiB"
@@ -249,10 +246,10 @@ class SpoolOrRaiseFallback:
             not_sent = NotSent(
                 "SEND-001",
                 f"the broker is not accepting tasks for {queues}: {reason}. "
-                f"{_format_task_names_and_ids(unsent)} cannot be sent. {ending}",
+                f"{_format_task_names_and_ids(unsent)} cannot be sent.",
                 at=at,
                 fix=f"{fix}; [sending].spool would store tasks on disk during an outage",
-            )
+            ).ending_with(ending)
             not_sent.sent_nothing = not in_doubt
             return not_sent
         failure = PartlySent(

@@ -44,9 +44,8 @@ def serialize_or_store(
             body = ForwardedBody(body, *encoded, compression)
         return store_call(app, message, body, serializer) if len(body.data) > over_bytes else body
     except PayloadsUnavailable as error:
-        raise NotSent(
-            error.code, f"{error.message}. Nothing was sent.", at=error.at, fix=error.fix
-        ) from error
+        not_sent = NotSent(error.code, f"{error.message}.", at=error.at, fix=error.fix)
+        raise not_sent.ending_with("Nothing was sent.") from error
 
 
 def _may_keep_reference(message: TaskMessage) -> bool:

@@ -91,10 +91,10 @@ class Spool:
                 raise NotSent(
                     "SEND-003",
                     f"the broker is unavailable, and the spool is full: it holds {used_bytes} of "
-                    f"{self.max_size_bytes} bytes, and {size} more do not fit. Nothing was sent.",
+                    f"{self.max_size_bytes} bytes, and {size} more do not fit.",
                     at=str(self.path),
                     fix="bring the broker back, or raise [sending.spool].max_size",
-                )
+                ).ending_with("Nothing was sent.")
             db.executemany(
                 "INSERT INTO records (at, tasks, bytes, payload) VALUES (?, ?, ?, ?)",
                 [(time.time(), tasks, len(payload), payload) for tasks, payload in payloads],
@@ -201,7 +201,7 @@ class Spool:
         except (sqlite.ForeignFileError, sqlite.NewerFileError, sqlite3.Error, OSError) as error:
             raise NotSent(
                 "SEND-004",
-                f"the spool cannot be used: {error}. Nothing was sent.",
+                f"the spool cannot be used: {error}.",
                 at=str(self.path),
                 fix="make the file writable and free some disk space, or set another path in [sending.spool]",
-            ) from error
+            ).ending_with("Nothing was sent.") from error

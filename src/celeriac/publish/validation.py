@@ -122,11 +122,10 @@ def _check_message_size(size: int, max_size: int, headers: dict[str, Any], allow
         raise Unsendable(
             "SEND-006",
             f"the message of {headers.get('task') or 'a task'} has {_format_mib(size)}, "
-            f"{allowed} {_format_mib(max_size)}. "
-            "Nothing was sent.",
+            f"{allowed} {_format_mib(max_size)}.",
             fix="add [payloads] to the plan, which stores large arguments and sends a reference; "
             "or raise [sending].max_size within the broker's limit",
-        )
+        ).ending_with("Nothing was sent.")
 
 
 def _format_mib(size_bytes: int) -> str:
@@ -188,7 +187,7 @@ def _refuse_if_too_deep(error: EncodeError, headers: dict[str, Any]) -> None:
 def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:
     return Unsendable(
         "SEND-007",
-        f"workers would reject the message of {str(headers.get('task') or 'a task')[:200]}: {error}. Nothing was sent.",
+        f"workers would reject the message of {str(headers.get('task') or 'a task')[:200]}: {error}.",
         fix="correct that argument or option: a task_id is text of 1 to 1024 characters, time limits are "
         "seconds, and deeply nested data can be sent as a string or by reference",
-    )
+    ).ending_with("Nothing was sent.")

@@ -35,20 +35,20 @@ def unroutable_error(exchange: str, routing_key: str, bound: Sequence[tuple[str,
     """Return the error for an unroutable message. `bound` lists the exchange's routing keys and queues."""
     return Unroutable(
         "BROKER-011",
-        f'no queue is bound to exchange "{exchange}" with routing key "{routing_key}". Nothing was sent.',
+        f'no queue is bound to exchange "{exchange}" with routing key "{routing_key}".',
         known=sorted({f"{key} → {queue}" for key, queue in bound}),
         fix="declare the queue before sending to its exchange",
-    )
+    ).ending_with("Nothing was sent.")
 
 
 def queue_full_error(queue: str, length: int, max_length: int | None) -> QueueFull:
     """Return the error for a queue that has reached its `max_length`."""
     return QueueFull(
         "BROKER-010",
-        f'queue "{queue}" is full: it holds {length} of {max_length} messages. Nothing was sent.',
+        f'queue "{queue}" is full: it holds {length} of {max_length} messages.',
         queue=queue,
         fix="send again later, start more workers, or raise max_length",
-    )
+    ).ending_with("Nothing was sent.")
 
 
 class OutgoingMessage(NamedTuple):

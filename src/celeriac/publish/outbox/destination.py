@@ -129,10 +129,10 @@ class OutboxTableLocator:
         if schema is None:
             raise SendingError(
                 "SEND-019",
-                "the table celeriac_outbox exists only in schemas that workers do not read. Nothing was sent.",
+                "the table celeriac_outbox exists only in schemas that workers do not read.",
                 at=self._url,
                 fix="create it in the default schema (usually public), where it serves all tenants",
-            )
+            ).ending_with("Nothing was sent.")
         return (schema, NAME), relay_view is not None
 
     def _create_or_verify_managed_table(self, caller: CallerConnection, schema: str) -> bool:
@@ -149,10 +149,10 @@ class OutboxTableLocator:
             raise SendingError(
                 "SEND-024",
                 f"the table {schema}.{MANAGED_NAME} is missing and could not be created: "
-                f"{self._created.failure}. Nothing was sent.",
+                f"{self._created.failure}.",
                 at=self._url,
                 fix="send again when the plan's database is available, or create the tables with `celeriac render sql`",
-            )
+            ).ending_with("Nothing was sent.")
         if relay_view is not None and relay_view.identity != caller_view.identity:
             raise self._database_mismatch_error(caller)
         if not has_table:
@@ -160,10 +160,10 @@ class OutboxTableLocator:
         if MANAGED_NAME in caller_view.forbidden:
             raise SendingError(
                 "SEND-023",
-                f"the transaction's user may not insert into {schema}.{MANAGED_NAME}. Nothing was sent.",
+                f"the transaction's user may not insert into {schema}.{MANAGED_NAME}.",
                 at=caller.at,
                 fix=f'grant that user USAGE on the schema "{schema}" and SELECT and INSERT on its tables',
-            )
+            ).ending_with("Nothing was sent.")
         return relay_view is not None
 
     def _call_on_temporary_outbox(self, method: Callable[[Outbox], Answer]) -> Answer:
@@ -173,10 +173,10 @@ class OutboxTableLocator:
     def _database_mismatch_error(self, caller: CallerConnection) -> SendingError:
         return SendingError(
             "SEND-013",
-            f"the plan's outbox is in another database, {self._url}. Nothing was sent.",
+            f"the plan's outbox is in another database, {self._url}.",
             at=caller.at,
             fix="set [sending.outbox].database to the database of this transaction",
-        )
+        ).ending_with("Nothing was sent.")
 
 
 class BackgroundQuery(Generic[Answer]):
@@ -226,9 +226,7 @@ class BackgroundQuery(Generic[Answer]):
             attempt.answer = self._query()
         except Exception as error:
             if isinstance(error, BrokerError | OutboxUnavailable):
-                self.failure = (
-                    error.message.splitlines()[0].removesuffix(" Its tasks are not lost.").rstrip(".")
-                )
+                self.failure = error.summary
                 if not is_retry:
                     emit("tasks", "outbox.trouble", error=str(error))
             else:

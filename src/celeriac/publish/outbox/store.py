@@ -296,10 +296,10 @@ class Outbox:
                 self._is_table_expected = False
                 raise OutboxUnavailable(
                     "SEND-015",
-                    f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
+                    f"the outbox database is unavailable: {outage_reason(error)}.",
                     at=self.at,
                     fix="start the database; if a privilege is missing, have its owner run `celeriac render sql`",
-                ) from error
+                ).ending_with("Its tasks are not lost.") from error
             # Asking an unreachable server would only wait for another timeout.
             if self._file is not None or not is_transient_database_error(error, self._engine):
                 with suppress(DBAPIError), open_connection(self._engine) as connection:
@@ -307,10 +307,10 @@ class Outbox:
                         raise missing_outbox_table_error(self.at) from error
             raise OutboxUnavailable(
                 "SEND-015",
-                f"the outbox database is unavailable: {outage_reason(error)}. Its tasks are not lost.",
+                f"the outbox database is unavailable: {outage_reason(error)}.",
                 at=self.at,
                 fix="start the database, or correct [sending.outbox].database",
-            ) from error
+            ).ending_with("Its tasks are not lost.") from error
 
 
 def _task_rows_query(rows: Table, after: int, limit: int) -> Select[Any]:

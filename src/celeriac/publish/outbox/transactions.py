@@ -266,11 +266,10 @@ class AsyncPsycopgTransaction:
         if transaction_depth(self._connection) != self._depth:
             raise SendingError(
                 "SEND-025",
-                "the task was sent in a savepoint that began after outbox(), whose rollback would not remove it. "
-                "Nothing was sent.",
+                "the task was sent in a savepoint that began after outbox(), whose rollback would not remove it.",
                 at="celeriac.outbox()",
                 fix="open another `async with celeriac.outbox(connection):` inside that transaction block",
-            )
+            ).ending_with("Nothing was sent.")
         self._batches.append(_psycopg_batch(self._connection, messages, relay))
 
     async def flush(self) -> None:
@@ -471,5 +470,5 @@ def _wake_relay_after_commit(session: Session) -> None:
 
 def _no_transaction_error(at: str, fix: str) -> SendingError:
     return SendingError(
-        "SEND-012", "outbox() needs a transaction, but none is open. Nothing was sent.", at=at, fix=fix
-    )
+        "SEND-012", "outbox() needs a transaction, but none is open.", at=at, fix=fix
+    ).ending_with("Nothing was sent.")

@@ -48,10 +48,10 @@ def _describe(error: Exception, at: str) -> BrokerError:
         case RedisErrorKind.FULL:
             return BrokerOutOfMemory(
                 "BROKER-031",
-                "Redis has no memory left, so it takes no more messages. Nothing was sent.",
+                "Redis has no memory left, so it takes no more messages.",
                 at=at,
                 fix="raise its maxmemory, or let workers drain the queues; keep maxmemory-policy at noeviction",
-            )
+            ).ending_with("Nothing was sent.")
         case RedisErrorKind.DENIED:
             return BrokerUnavailable(
                 "BROKER-032",
