@@ -319,7 +319,7 @@ def select_pool_and_consumer_classes(sender: Any, **_: Any) -> None:
     if pool.__module__ == "celery.concurrency.prefork":
         sender.pool_cls = symbol_by_name("celeriac.pools.prefork:TaskPool")
     # Use an attribute of the class, because importing the executors would slow down every sender.
-    consumer_factory = getattr(pool, "casting", None)
+    consumer_factory = getattr(pool, "consumer_factory", None)
     if consumer_factory is not None:
         sender.consumer_cls = symbol_by_name(consumer_factory)(symbol_by_name(sender.consumer_cls))
 

@@ -94,7 +94,8 @@ def _switch_worker_to_chosen_executor(worker: Any, choice: ExecutorChoice) -> Ex
     current = _executor_name_of_pool_class(worker.pool_cls)
     if choice.is_automatic and (current, choice.executor) == ("prefork", "processes"):
         worker.pool_cls = symbol_by_name(POOLS["processes"])
-        worker.consumer_cls = symbol_by_name(worker.pool_cls.casting)(symbol_by_name(worker.consumer_cls))
+        build_consumer_class = symbol_by_name(worker.pool_cls.consumer_factory)
+        worker.consumer_cls = build_consumer_class(symbol_by_name(worker.consumer_cls))
     elif current != choice.executor:
         # Celery lets `worker_pool` override `-P prefork`, and a signal handler can replace any pool.
         return ExecutorChoice(current, "the application specifies it")

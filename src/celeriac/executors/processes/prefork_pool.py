@@ -59,7 +59,7 @@ class TaskPool(prefork.TaskPool):
     signal_safe = False
     uses_semaphore = False
     #: The function with which `celeriac.app` derives the parent's consumer class from the worker's.
-    casting = "celeriac.executors.processes.consumer_classes:build_parent_consumer_class"
+    consumer_factory = "celeriac.executors.processes.consumer_classes:build_parent_consumer_class"
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
