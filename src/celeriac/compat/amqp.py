@@ -279,6 +279,11 @@ class ReopenableChannel(pyamqp.Channel):
         """Requeue a delivery by the server's own tag. Since RabbitMQ 4.3, this does not count as a failure."""
         self.send_method(spec.Basic.Nack, "Lbb", (tag, False, True))
 
+    def request_receipt(self, prefetch_count: int, on_reply: Callable[[], object]) -> None:
+        """Repeat the prefetch count without waiting. The reply shows that the server has read all earlier frames."""
+        self._callbacks[spec.Basic.QosOk] = on_reply
+        self.send_method(spec.Basic.Qos, "lBb", (0, prefetch_count, False))
+
     def requeue_for_cancelled_consumer(self, consumer_tag: str, delivery_tag: int) -> None:
         """Requeue a delivery for a consumer that has been cancelled, by the server's own tag."""
         if consumer_tag not in (self.no_ack_consumers or ()):

@@ -40,8 +40,9 @@ from celeriac.worker.task_lines import FINAL_EVENTS
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.
 GATHER_S = 0.25
 BATCH_MAX = 1000
-#: Amazon MQ limits a message to 512 KiB. RabbitMQ refuses a larger one only after its send has returned.
-_BATCH_MAX_BYTES = 400 * 1024
+#: Below the limits of Amazon MQ (512 KiB) and older SQS queues (256 KiB).
+#: RabbitMQ refuses a larger one only after its send has returned.
+_BATCH_MAX_BYTES = 200 * 1024
 #: The delay before unsent events are retried.
 RETRY_DELAY_S = 1.0
 #: The number of events to buffer during a broker outage. Beyond it, the oldest are dropped.

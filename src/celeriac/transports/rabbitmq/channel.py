@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any
 
-from amqp import Message  # type: ignore[import-untyped]
+from amqp import Message, spec  # type: ignore[import-untyped]
 from amqp.exceptions import ChannelError, RecoverableConnectionError  # type: ignore[import-untyped]
 
 from celeriac.events import emit
@@ -24,6 +25,7 @@ _TAG_SUFFIXES = count(1)
 _PREFETCH_CHANGE_INTERVAL_S = 1.0
 #: A quorum queue delivers at most 2,000 unacknowledged messages to a consumer.
 _MAX_READ_AHEAD = 1000
+_EVENT_BATCH_KEY = "task.multi"
 
 
 @dataclass
@@ -76,6 +78,8 @@ class Channel(SettlingChannel):
         self._prefetch_count = self._server_prefetch_count = self._raised_prefetch_count = 0
         #: The queues that are left to other workers until a slot is free.
         self._left_queues: set[str] = set()
+        #: The batches of task events that RabbitMQ may not have read, with their options, oldest first.
+        self._unread_batches: deque[tuple[Any, dict[str, Any]]] = deque()
 
     # Declaring.
 
@@ -391,7 +395,15 @@ class Channel(SettlingChannel):
             subscription.cancelled_tags.clear()
             subscription.needs_declaration = self.needs_maintenance = True
 
+    def reopen(self, connection: Any) -> None:
+        """Open the channel on another connection, and publish the events that the old one may have lost."""
+        super().reopen(connection)
+        for message, options in list(self._unread_batches):
+            super().basic_publish(message, **options)
+            self.probe()
+
     def should_suppress_close_error(self, error: Exception) -> bool:
+        self._unread_batches.clear()  # RabbitMQ has refused one, and would do so again.
         if self.owner is None or not self._subscriptions:
             return False
         emit("broker", "rabbitmq.interrupted", error=error)
@@ -522,11 +534,27 @@ class Channel(SettlingChannel):
             body, priority, content_type, content_encoding, headers, properties, _Message
         )
 
-    def basic_publish(self, *args: Any, **kwargs: Any) -> Any:
+    def basic_publish(self, msg: Any, *args: Any, **kwargs: Any) -> Any:
         """Publish a message, on the new connection if the transport has reconnected."""
         if self.owner is not None and not self.owner.is_connected():
             raise RecoverableConnectionError("the connection to RabbitMQ is down")
-        return super().basic_publish(*args, **kwargs)
+        if self.owner is None or not self.owner.publishes_events:
+            return super().basic_publish(msg, *args, **kwargs)
+        # py-amqp reads the socket before it publishes, and a task's thread can be the caller.
+        with self.owner.block_loop_reads():
+            sent = super().basic_publish(msg, *args, **kwargs)
+            if kwargs.get("routing_key") == _EVENT_BATCH_KEY:
+                self._unread_batches.append((msg, kwargs))
+                self.probe()
+        return sent
+
+    def probe(self) -> None:
+        """Make RabbitMQ send a reply, without waiting for it."""
+        self.request_receipt(self._server_prefetch_count, self._forget_oldest_batch)
+
+    def _forget_oldest_batch(self) -> None:
+        if self._unread_batches:
+            self._unread_batches.popleft()
 
     def confirm_acks(self) -> None:
         """Wait for the reply to a request that changes nothing. RabbitMQ has then read all that came before it."""
@@ -538,4 +566,7 @@ class Channel(SettlingChannel):
         if self.owner is not None:
             self.flush_acks_before_close()
             self.owner.remove_channel(self)
+        # py-amqp would warn about replies that arrive while the channel is closing.
+        while self._unread_batches and self.connection is not None and self.connection.connected:
+            self.wait(spec.Basic.QosOk)
         return super().close(*args, **kwargs)

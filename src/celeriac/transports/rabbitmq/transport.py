@@ -21,6 +21,7 @@ from amqp.exceptions import (  # type: ignore[import-untyped]
     RecoverableConnectionError,
 )
 from amqp.method_framing import frame_handler  # type: ignore[import-untyped]
+from kombu.exceptions import OperationalError
 
 from celeriac.compat import amqp as compat
 from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
@@ -36,7 +37,7 @@ from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
 from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_expiry_s
-from celeriac.transports.rabbitmq.reconnecting import Reconnector
+from celeriac.transports.rabbitmq.reconnecting import Reconnector, temporary_connection
 from celeriac.transports.rabbitmq.startup import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.topology import TopologyManager
 from celeriac.transports.transport import EventLoopTransport, Sources
@@ -50,6 +51,8 @@ _REPLY_TIMEOUT_S = 15.0
 _STOPPING_REPLY_TIMEOUT_S = 5.0
 #: How long a connection that only listens may be idle before it is checked, and how long the check may take.
 _IDLE_CHECK_S = 10.0
+#: How long such a connection waits for a server that accepts no new connection either, and for each attempt.
+_STALL_MAX_S, _STALL_CHECK_S = 60.0, 2.0
 _RECOVERY_RETRY_S = 1.0
 #: How often a worker verifies that its consumers still exist.
 _CONSUMER_CHECK_S = 15.0
@@ -139,6 +142,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             sends heartbeats.
         is_worker: Whether this is a worker's task connection, on which an unavailable queue is not an error.
         worker_consumer: The consumer of that worker.
+        publishes_events: Whether this is the connection on which a worker publishes its events.
     """
 
     capabilities = RABBITMQ
@@ -157,7 +161,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         )  # Reject an invalid value now, rather than at the first delayed task.
         self.channels: list[Channel] = []
         self.link: Any = None
-        self.reconnects = self.is_worker = False
+        self.reconnects = self.is_worker = self.publishes_events = False
         self.worker_consumer: Any = None
         self._waker: EventLoopWaker | None = None
         self._reconnector: Reconnector | None = None
@@ -172,6 +176,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._ack_timer: Any = None
         #: The connection's count of received frames, and when it last changed.
         self._last_input = (-1, 0.0)
+        self._probed_at = 0.0
 
     @property
     def mismatched_queue_errors(self) -> dict[str, str]:
@@ -318,7 +323,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 
     def enable_background_reconnection(self) -> None:
         """Enable automatic reconnection in the background for a connection that does not consume."""
-        self.reconnects = True
+        self.reconnects = self.publishes_events = True
         self._set_broker_reply_timeout()
 
     @property
@@ -379,7 +384,8 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             return 0  # `block_loop_reads` wakes the loop when it ends.
         try:
             count = self._deliver_messages_and_restart_consumers() if self.is_connected() else 0
-            if not (count or self.is_worker or self._stop_ack_flushing or self._reconnector):
+            only_listens = not (self.is_worker or self.publishes_events or self._stop_ack_flushing)
+            if only_listens and not (count or self._reconnector):
                 self._check_idle_connection()
             return count
         finally:
@@ -393,25 +399,32 @@ class Transport(EventLoopTransport, ReconnectableTransport):
                 still be sending the old one's messages to this connection.
         """
         link, now = self.link, time.monotonic()
-        if link is None or not link.connected or link.is_blocked:
+        if link is None or not link.connected or link.is_blocked or not self.channels:
             return
         frames, changed_at = self._last_input
         if link.bytes_recv != frames:
             self._last_input = link.bytes_recv, now
-        elif now - changed_at > _IDLE_CHECK_S:
-            usual_s, link.reply_timeout_s = link.reply_timeout_s, _IDLE_CHECK_S
-            try:
-                link.channel().close()
-            except TimeoutError as error:
+        elif now - max(changed_at, self._probed_at) > _IDLE_CHECK_S:
+            is_unanswered, self._probed_at = self._probed_at > changed_at, now
+            if not is_unanswered:
+                self.channels[0].probe()
+            # After a stall, RabbitMQ delivers to the old queue before a new one could be declared.
+            elif now - changed_at > _STALL_MAX_S or self._is_only_this_connection_silent():
                 self.reconnects = False
+                link.abort()
                 raise BrokerUnavailable(
                     "BROKER-041",
                     f"RabbitMQ has not responded for {_IDLE_CHECK_S:g}s.",
                     at=link.host,
                     fix="check that the server is running and reachable",
-                ) from error
-            finally:
-                link.reply_timeout_s = usual_s
+                )
+
+    def _is_only_this_connection_silent(self) -> bool:
+        client: Any = self.client
+        other = client.clone(transport_options=client.transport_options | {"connect_timeout": _STALL_CHECK_S})
+        with suppress(OperationalError, *self.connection_errors), temporary_connection(other):
+            return not wait_until_readable([self.link.sock.fileno()], _STALL_CHECK_S)
+        return False
 
     def _deliver_messages_and_restart_consumers(self) -> int:
         self._delivering_thread, count = threading.get_ident(), 0

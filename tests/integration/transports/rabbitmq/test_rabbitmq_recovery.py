@@ -450,3 +450,60 @@ def test_listener_without_heartbeats_notices_a_dropped_connection(
         with pytest.raises(BrokerUnavailable, match="has not responded"):
             eventually(drain)
         connection.collect()
+
+
+def test_listener_keeps_its_queue_while_the_server_is_stalled(
+    host: Host, monkeypatch: pytest.MonkeyPatch, eventually: Eventually
+) -> None:
+    with NetworkLink(host.url) as link:
+        connection, heard, checks = host.connect(urlsplit(link.url).port), [], []
+        connection.Consumer([Queue("events")], no_ack=True, on_message=heard.append).consume()
+        monkeypatch.setattr("celeriac.transports.rabbitmq.transport._IDLE_CHECK_S", 0.2)
+        check = connection.transport._is_only_this_connection_silent
+        connection.transport._is_only_this_connection_silent = lambda: checks.append(check()) or checks[-1]
+
+        def drain_until(condition: list[Any]) -> list[Any]:
+            with suppress(TimeoutError):
+                connection.drain_events(timeout=0.1)
+            return condition
+
+        link.cut()
+        assert eventually(lambda: drain_until(checks)) == [False]
+        host.publish("events", "a")
+        link.heal()
+        monkeypatch.undo()
+        eventually(lambda: drain_until(heard))
+
+
+def test_events_survive_the_loss_of_their_connection(
+    host: Host, monkeypatch: pytest.MonkeyPatch, eventually: Eventually, caplog: pytest.LogCaptureFixture
+) -> None:
+    Queue("events", Exchange("events"), "task.multi")(host.admin.default_channel).declare()
+    monkeypatch.setattr("celeriac.transports.rabbitmq.transport._IDLE_CHECK_S", 0.0)
+    with NetworkLink(host.url) as link:
+        connection = host.connect(urlsplit(link.url).port)
+        connection.connect()
+        connection.transport.enable_background_reconnection()
+        publish = partial(connection.Producer().publish, exchange="events", routing_key="task.multi")
+
+        def run_loop() -> bool:
+            with suppress(TimeoutError):
+                connection.drain_events(timeout=0.05)
+            return not connection.default_channel._unread_batches
+
+        publish("read")
+        eventually(run_loop)
+        link.forget()
+        publish("in flight")
+        # Celery would restart its consumer and cancel the running tasks if the silence raised an error.
+        assert not any(run_loop() for _ in range(5))
+        link.refuse()
+        link.heal()
+        eventually(run_loop)
+        publish("last")
+        connection.release()
+
+    eventually(lambda: host.count("events") == 3)
+    bodies = [host.admin.default_channel.basic_get("events", no_ack=True).body for _ in range(3)]
+    assert bodies == ["read", "in flight", "last"]
+    assert "during closing" not in caplog.text
