@@ -454,6 +454,10 @@ class _ReleaseCheck:
     def inspect_schedules(self) -> None:
         reader = ScheduleReader(self._app)
         for schedule in [*map(reader.as_after_restart, reader.read()), *self._read_stored_schedules()]:
+            if schedule.source == "stored" and schedule.fault:
+                self._skipped[
+                    "the stored schedule of {}, which is invalid (see `celeriac schedule list`)"
+                ] += 1
             if schedule.slots is None or schedule.task == "celery.backend_cleanup":
                 continue
             if schedule.source == "plan":

@@ -1,14 +1,13 @@
 """Changes to stored schedules. They apply at once or, inside `celeriac.outbox()`, after the transaction has committed.
 
 Relays can apply staged changes twice or out of order. Where the plan has an outbox, each schedule's changes are
-therefore numbered, and a change is ignored once a later one has been applied.
+therefore numbered, and a change is ignored if a later one has been applied within the plan's `keep_keys`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
-from datetime import timedelta
 from hashlib import sha256
 from typing import Literal
 
@@ -24,13 +23,11 @@ from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SCHEDULE_CHANGE
 from celeriac.runtime import configured_plan
 from celeriac.schedule.definitions import declare_definition, decode_definition
 from celeriac.schedule.ledger import Definition, ScheduleState
-from celeriac.schedule.stored import StoredSchedules, conflict_error, retime_entry
+from celeriac.schedule.stored import StoredSchedules, conflict_error, decode_unless_damaged, retime_entry
 
 Outcome = Literal["created", "changed", "unchanged", "deleted", "not found"]
 _HORIZON_S = 36_525 * 86_400
 _MAX_DELETE_ATTEMPTS = 50
-#: How long a staged change can be delayed without overwriting a later one.
-_ORDER_TTL = timedelta(days=30)
 
 
 class ScheduleChange(msgspec.Struct, frozen=True):
@@ -108,8 +105,8 @@ class ScheduleEditor:
         key = f"{self._plan.name[:80]}/schedule-{kind}/{sha256(change.name.encode()).hexdigest()}"
         with self._stored.lock("/order"):
             value, version = self._store.load_document(key) or (b"{}", ABSENT)
-            yield (order := msgspec.json.decode(value, type=_Order))
-            self._store.compare_and_swap(key, version, msgspec.json.encode(order), _ORDER_TTL)
+            yield (order := decode_unless_damaged(key, value, _Order) or _Order())
+            self._store.compare_and_swap(key, version, msgspec.json.encode(order), self._plan.keep_keys)
 
     def _write(self, change: ScheduleChange) -> Outcome:
         if change.action == "delete":
@@ -164,7 +161,7 @@ class ScheduleEditor:
         if entry is None or entry.definition is None:
             return ScheduleState(text=new.slots.text, settled=now, definition=definition), "created"
         outcome: Outcome = "changed"
-        with suppress(CeleriacError, ValueError):  # A definition that cannot be read is replaced.
+        with suppress(CeleriacError):  # A definition that cannot be read is replaced.
             present, given = (decode_definition(self._app, name, it) for it in (entry.definition, definition))
             outcome = "unchanged" if present == given else "changed"
         # An unchanged schedule is still written if it is encrypted, so that it gets the newest key.

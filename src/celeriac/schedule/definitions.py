@@ -6,6 +6,8 @@ store therefore cannot read the arguments, or make beat sign a call.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import Any
 
@@ -56,9 +58,11 @@ def encode_definition(app: Celery, name: str, schedule: Schedule, now: float) ->
 
 
 def decode_definition(app: Celery, name: str, definition: Definition) -> Schedule:
-    """Return a schedule with its arguments. Raises `SecurityError` if it cannot be verified or decrypted."""
+    """Return a schedule with its arguments. Raises `CeleriacError` if it cannot be read, verified or decrypted."""
+    with _reporting_damage(name):
+        schedule, _ = _parse_settings(definition.headers["settings"])
     args, kwargs = _load_arguments(app, name, definition)
-    return replace(_parse_settings(definition.headers["settings"])[0], args=tuple(args), kwargs=dict(kwargs))
+    return replace(schedule, args=tuple(args), kwargs=dict(kwargs))
 
 
 def declare_definition(app: Celery, name: str, definition: Definition) -> DeclaredSchedule:
@@ -66,14 +70,15 @@ def declare_definition(app: Celery, name: str, definition: Definition) -> Declar
     fault = "the plan or the app has a schedule with the same name"
     if name not in app.conf.beat_schedule:
         try:
-            schedule, times = _parse_settings(definition.headers["settings"])
-        except (CeleriacError, ValueError, KeyError) as error:
+            with _reporting_damage(name):
+                schedule, times = _parse_settings(definition.headers["settings"])
+        except CeleriacError as error:
             fault = str(error)
         else:
             return declare_schedule(
                 app, name, schedule, times, partial(_load_arguments, app, name, definition)
             )
-    return DeclaredSchedule(name, str(definition.headers.get("task")), None, "stored", fault=fault)
+    return DeclaredSchedule(name, str(definition.headers.get("task", "")), None, "stored", fault=fault)
 
 
 def _arguments_error(name: str, problem: str) -> ScheduleError:
@@ -94,8 +99,21 @@ def _load_arguments(app: Celery, name: str, definition: Definition) -> Arguments
             f'the arguments of schedule "{name}" are encrypted, but the plan has no keys.',
             fix="restore [security].keys, or set the schedule again",
         )
-    call: Any = json.loads(message.body)
-    return call[0], call[1]
+    with _reporting_damage(name):
+        call: Any = json.loads(message.body)
+        return list(call[0]), dict(call[1])
+
+
+@contextmanager
+def _reporting_damage(name: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, LookupError, TypeError) as error:
+        raise ScheduleError(
+            "SCHED-003",
+            f'the stored definition of schedule "{name}" cannot be read.',
+            fix="set the schedule again or, if a later release saved it, upgrade Celeriac here",
+        ) from error
 
 
 @lru_cache(16_384)  # many schedules differ only in their arguments

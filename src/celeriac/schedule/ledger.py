@@ -100,6 +100,10 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return msgspec.structs.replace(self, text=OFF, waiting=(), claimed=None, claimed_at=0.0, row=row)
 
 
+#: Stands for a stored schedule's entry that cannot be decoded. It is listed as faulty, and can be replaced or deleted.
+_DAMAGED = ScheduleState(text=OFF, settled=0.0, definition=Definition({}, b"", 0.0))
+
+
 class LedgerEntry(msgspec.Struct, frozen=True):
     """A schedule's state with its version in the store. The version is ABSENT if it has not been stored yet."""
 
@@ -131,7 +135,7 @@ class ScheduleLedger:
         return ledger_entry
 
     def read_many(self, names: Sequence[str]) -> dict[str, LedgerEntry | ScheduleError]:
-        """Return the entries of up to 1,000 schedules. An entry that cannot be decoded is returned as an error."""
+        """Return the entries of up to 1,000 schedules. A declared one's damaged entry is returned as an error."""
         found = self._store.load_documents([self._store_key_for_schedule(name) for name in names])
         return {
             name: self._decode_ledger_entry(name, stored)
@@ -142,10 +146,12 @@ class ScheduleLedger:
     def _decode_ledger_entry(self, name: str, found: VersionedValue) -> LedgerEntry | ScheduleError:
         try:
             return LedgerEntry(name, msgspec.json.decode(found.value, type=ScheduleState), found.version)
-        except msgspec.DecodeError as error:
+        except ValueError as error:
+            if self._kind != "schedule":
+                return LedgerEntry(name, _DAMAGED, found.version)
             return ScheduleError(
                 "SCHED-003",
-                f'the ledger of schedule "{name}" cannot be read: {error}.',
+                f'the state of schedule "{name}" cannot be read: {error}.',
                 at=self._store.redacted_url,
                 fix="upgrade Celeriac here, or delete the document to restart the schedule from now",
             )

@@ -7,6 +7,7 @@ and `solar` classes. A schedule from the plan is therefore an instance of one of
 from __future__ import annotations
 
 import math
+from calendar import monthrange
 from datetime import UTC, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from typing import Any
@@ -34,6 +35,7 @@ _HORIZON_DAYS = 2 * 366
 #: How often to query a custom schedule object, whose answer can change.
 CUSTOM_RECHECK_S = 5.0
 #: The shortest time between two calls of a custom `is_due`.
+_LEAP_YEAR = 2000
 _SHORTEST_WAIT_S = 0.01
 
 
@@ -136,9 +138,11 @@ class ConditionalTimes(CustomScheduleTimes):
 
 @lru_cache(256)  # many schedules share an expression
 def parse_cron(text: str) -> crontab:
-    """Parse a cron expression that has already been validated. Of the last days of months, it matches only the 31st."""
+    """Parse a validated cron expression. Of the last days of its months, it matches only the highest."""
     fields = normalize_cron(text).split()
-    fields[2] = fields[2].replace(LAST_DAY, "31")
+    # Celery 5.7 rejects a day that none of the months has.
+    month_lengths = (monthrange(_LEAP_YEAR, it)[1] for it in crontab(month_of_year=fields[3]).month_of_year)
+    fields[2] = fields[2].replace(LAST_DAY, str(max(month_lengths)))
     return crontab.from_string(" ".join(fields))
 
 

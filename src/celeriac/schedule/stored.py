@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from itertools import islice
+from typing import Annotated, TypeVar
 from uuid import uuid4
 from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.coordination.document_reader import schedule_index_key
 from celeriac.errors import CoordinationError, CoordinationUnavailable, ScheduleError
 from celeriac.events import emit
@@ -37,6 +38,8 @@ _LOCK_TTL, _LOCK_TIMEOUT_S = timedelta(seconds=5), 30.0
 _AT_ONCE = timedelta(milliseconds=1)
 _DELETED = ScheduleState(text=OFF, settled=0.0)
 _MAX_WRITE_ATTEMPTS = 50
+_Revisions = Annotated[list[int], msgspec.Meta(min_length=_SHARDS, max_length=_SHARDS)]
+T = TypeVar("T")
 #: Returns the new state for the current one, which is None for a new schedule. Returning None changes nothing.
 Edit = Callable[[ScheduleState | None], ScheduleState | None]
 
@@ -53,7 +56,14 @@ class StoredSchedules:
     def revisions(self) -> list[int]:
         """Return the revision of each shard. All are 0 until the first schedule is stored."""
         found = self._store.load_document(self._index)
-        return msgspec.json.decode(found.value, type=list[int]) if found else [0] * _SHARDS
+        return self._revisions_in(found) if found else [0] * _SHARDS
+
+    def _revisions_in(self, head: VersionedValue | None) -> list[int]:
+        """Decode the revisions. If their document is damaged or was evicted, derive them from the shards."""
+        revisions = head and decode_unless_damaged(self._index, head.value, _Revisions)
+        return revisions or [
+            max(shard.values(), default=0) for shard, _ in self._load_shards(range(_SHARDS)).values()
+        ]
 
     def names(self) -> list[str]:
         """Return the names of all schedules, sorted."""
@@ -66,7 +76,8 @@ class StoredSchedules:
         while numbers and len(sample) < sample_size:
             shards, numbers = self._load_shards(numbers[:sample_size]), numbers[sample_size:]
             sample += (name for shard, _ in shards.values() for name in shard)
-        return sorted({*sample[:sample_size], *(msgspec.json.decode(found.value) if found else ())})
+        watched = found and decode_unless_damaged(self._watchlist, found.value, list[str])
+        return sorted({*sample[:sample_size], *(watched or ())})
 
     def write_watchlist(self, names: Sequence[str], term: LeaseTerm) -> bool:
         """Replace the watchlist. Return False if the term has ended."""
@@ -88,12 +99,11 @@ class StoredSchedules:
         ]
 
     def read(self, names: Sequence[str]) -> Iterator[LedgerEntry]:
-        """Yield the entries of those schedules that exist. Raises `ScheduleError` if one cannot be decoded."""
+        """Yield the entries of those schedules that exist. A damaged one has a definition that cannot be read."""
+        names = list(filter(is_valid_name, names))
         for start in range(0, len(names), DISPATCH_BATCH_SIZE):
             for page in self.ledger.read_many(names[start : start + DISPATCH_BATCH_SIZE]).values():
-                if isinstance(page, ScheduleError):
-                    raise page
-                if page.entry.definition is not None:
+                if isinstance(page, LedgerEntry) and page.entry.definition is not None:
                     yield page
 
     def write(self, edits: Mapping[str, Edit]) -> None:
@@ -107,8 +117,7 @@ class StoredSchedules:
                 pages, changes, names = self.ledger.read_many(list(remaining)), [], []
                 for name, edit in remaining.items():
                     page = pages.get(name) or LedgerEntry(name, _DELETED, ABSENT)
-                    if isinstance(page, ScheduleError):
-                        raise page
+                    assert isinstance(page, LedgerEntry)
                     if (entry := edit(page.entry if page.entry.definition else None)) is not None:
                         changes.append((page, entry))
                     if (entry or page.entry).definition is not None:
@@ -154,20 +163,16 @@ class StoredSchedules:
     def _load_shards(self, numbers: Sequence[int]) -> dict[int, tuple[dict[str, int], int]]:
         """Return the content and the version of shards, by number."""
         keys = [f"{self._index}/{number}" for number in numbers]
-        return {
-            number: (msgspec.json.decode(found.value), found.version) if found else ({}, ABSENT)
-            for number, found in zip(numbers, self._store.load_documents(keys) if keys else [], strict=True)
-        }
+        documents, shards = self._store.load_documents(keys) if keys else [], {}
+        for number, key, found in zip(numbers, keys, documents, strict=True):
+            value, version = found or (b"{}", ABSENT)
+            shards[number] = decode_unless_damaged(key, value, dict[str, int]) or {}, version
+        return shards
 
     def _index_writes(self, names: Sequence[str], *, is_listed: bool) -> list[ConditionalWrite]:
         numbers = {name: crc32(name.encode()) % _SHARDS for name in names}
         shards, head = self._load_shards(list(set(numbers.values()))), self._store.load_document(self._index)
-        if head:
-            revisions = msgspec.json.decode(head.value)
-        else:  # A server that evicts keys may still have the shards.
-            revisions = [
-                max(shard.values(), default=0) for shard, _ in self._load_shards(range(_SHARDS)).values()
-            ]
+        revisions = self._revisions_in(head)
         for name, number in numbers.items():
             if is_listed:
                 shards[number][0][name] = revisions[number] = revisions[number] + 1
@@ -193,6 +198,21 @@ class StoredSchedules:
         finally:
             with suppress(CoordinationUnavailable):  # The lock expires instead.
                 self._store.release(term)
+
+
+def is_valid_name(name: object) -> bool:
+    """Return whether a stored schedule can have this name."""
+    return isinstance(name, str) and name.isprintable() and name == name.strip() and 0 < len(name) <= 200
+
+
+def decode_unless_damaged(key: str, value: bytes, kind: type[T]) -> T | None:
+    """Decode a document that saving schedules can rebuild. A damaged one is logged, and counts as lost."""
+    try:
+        return msgspec.json.decode(value, type=kind)
+    except ValueError:
+        problem = f"the coordination store's document {key} is damaged: save the stored schedules again"
+        emit("schedule", "schedule.unsent", error=problem)
+        return None
 
 
 def conflict_error(name: str) -> ScheduleError:

@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -13,9 +14,11 @@ import pytest
 from celery import Celery
 from redis import Redis
 
-from celeriac.plan import Schedule
+from celeriac import create_app
+from celeriac.errors import QueueFull
+from celeriac.plan import Plan, Queue, Schedule
 from celeriac.schedule.planned import times_from_plan_schedule
-from celeriac.schedule.sending import SchedulePublisher
+from celeriac.schedule.sending import ScheduledTask, SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from servers.messages import take_all
 from servers.redis_server import RedisServer
@@ -98,3 +101,29 @@ def test_send_times_out_on_a_frozen_server_and_retry_stores_it_once(
     sender.send(declared(), "id-1", SLOT + 1, "schedule:1")
     # Whether the first try has come through in the end or not, it is there once.
     eventually(lambda: sorted(message.headers["id"] for message in take_all(app)) == ["id-0", "id-1"])
+
+
+@pytest.mark.full
+def test_schedules_of_a_full_rabbitmq_queue_do_not_delay_the_others(rabbitmq_server, tmp_path) -> None:
+    plan = Plan(
+        broker=rabbitmq_server.new_vhost(),
+        queues={"default": Queue(), "full": Queue(max_length=1, when_full="block")},
+        folder=tmp_path,
+    )
+
+    def due(queue: str, count: int) -> list[ScheduledTask]:
+        names = [f"{queue}-{number}" for number in range(count)]
+        return [
+            ScheduledTask(DeclaredSchedule(it, "add", None, options={"queue": queue}), it) for it in names
+        ]
+
+    with create_app(plan) as app, closing(SchedulePublisher(app)) as publisher:
+        # Sent in this order, the refusals alone would use up the time for a batch.
+        tasks = [*due("full", 480), *due("default", 20)]
+        assert publisher.send_many(due("default", 1)) == [None]
+        for _ in range(3):
+            errors = publisher.send_many(tasks)
+            assert errors[480:] == [None] * 20
+            assert any(isinstance(error, QueueFull) for error in errors)
+        with app.connection_for_read() as connection:
+            assert connection.default_channel.queue_declare("default", passive=True).message_count == 61

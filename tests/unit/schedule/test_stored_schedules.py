@@ -22,7 +22,9 @@ from celeriac.cli.schedule import set_schedule
 from celeriac.control.acting import ROLES, Actor, acting_as
 from celeriac.control.policies import schedules as service_module
 from celeriac.control.policies.schedules import ScheduleService
+from celeriac.coordination import ABSENT
 from celeriac.coordination.sql import SqlCoordination
+from celeriac.doctor.release import check_release
 from celeriac.errors import CeleriacError, NotAllowed
 from celeriac.plan import Beat, Plan, Pool, Queue, Security
 from celeriac.plan.tables.security import Sender
@@ -38,6 +40,7 @@ from servers import typical
 from servers.messages import take_all
 
 START = datetime(2026, 5, 4, 12, 0, 30, tzinfo=UTC).timestamp()
+DAMAGED_DEFINITION = b'{"text":"","settled":0,"definition":{"headers":{"settings":[]},"body":"","set_at":0}}'
 MINUTELY = Schedule(task="shop.report", every="1m", args=[1])
 
 
@@ -518,6 +521,52 @@ def test_saving_a_schedule_again_repairs_what_the_store_has_lost(make_shop, lost
     assert shop.run(beat, 30) == [("a", START + 30)]
 
 
+@pytest.mark.parametrize("value", [b"{nope", b"[]", b"null", b'"\xff"', DAMAGED_DEFINITION])
+@pytest.mark.parametrize("damaged", ["index", "index/67", "watchlist", "entry"])
+@pytest.mark.full(except_for=["index-null", "index/67-null", "watchlist-null", "entry-{nope"])
+def test_saving_a_schedule_again_repairs_a_damaged_document(make_shop, damaged, value):
+    shop = make_shop()
+    for name in "ab":
+        shop.service.set(name, MINUTELY)
+    store, key = (
+        shop.open_store(),
+        "shop/stored-schedule/a" if damaged == "entry" else f"shop/schedule-{damaged}",
+    )
+    found = store.load_document(key)
+    assert store.compare_and_swap(key, found.version if found else ABSENT, value)
+    beat = shop.beat()
+    assert shop.run(beat, 4) == []
+    states = {report.name: report.state for report in shop.service.notable_reports()}
+    assert (states.get("a"), states["b"]) == (
+        {"entry": "faulty", "index/67": None}.get(damaged, "active"),
+        "active",
+    )
+
+    shop.service.set("a", MINUTELY)
+
+    assert sorted(shop.run(beat, 30)) == [("a", START + 30), ("b", START + 30)]
+
+
+def test_damaged_schedule_is_reported_and_can_be_deleted(make_shop):
+    shop = make_shop()
+    shop.service.set("a", MINUTELY)
+    store, key = shop.open_store(), "shop/stored-schedule/a"
+    store.compare_and_swap(key, store.load_document(key).version, b"{nope")
+    with pytest.raises(CeleriacError, match="SCHED-003"):
+        shop.service.stored_schedule("a")
+    assert "which is invalid" in str(check_release(shop.plan, shop.app, lambda _: shop.app).not_inspected)
+    assert shop.service.delete("a")
+    assert shop.service.find_names() == []
+
+
+def test_impossible_names_are_not_found(make_shop):
+    service = make_shop().service
+    for name in ("a\0b", "\ud800", 5, None):
+        assert (service.stored_schedule(name), service.delete(name)) == (None, False)
+        with pytest.raises(CeleriacError, match="SCHED-005"):
+            service.pause([name])
+
+
 def test_beat_that_up_adds_leaves_the_applications_schedules_alone(make_shop):
     shop = make_shop()
     assert symbol_by_name(on_demand_scheduler_class(shop.app)) is Scheduler
@@ -533,6 +582,8 @@ def test_beat_that_up_adds_leaves_the_applications_schedules_alone(make_shop):
     [
         ("0 9 L * *", ["05-31", "06-30", "07-31"]),
         ("0 9 15,l 2 *", ["02-15", "02-28", "02-15", "02-29"]),
+        ("0 9 L 2 *", ["02-28", "02-29", "02-28"]),
+        ("0 9 L feb,apr *", ["02-28", "04-30", "02-29"]),
         ("0 9 L * fri", ["07-31", "04-30", "12-31"]),
     ],
 )

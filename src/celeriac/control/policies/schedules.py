@@ -50,7 +50,7 @@ from celeriac.schedule.reading import app_plan_or_default, read_enabled_schedule
 from celeriac.schedule.selection import other_scheduler
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_task_ended
 from celeriac.schedule.slots import Arguments, DeclaredSchedule, count_missed_occurrences, occurrences_after
-from celeriac.schedule.stored import StoredSchedules, conflict_error
+from celeriac.schedule.stored import StoredSchedules, conflict_error, is_valid_name
 from celeriac.schedule.tables import find_django_beat_tables
 from celeriac.schedule.watchlist import WATCHLIST_SIZE
 from celeriac.system.clock import SYSTEM, Clock
@@ -258,9 +258,7 @@ class ScheduleService:
         return outcome
 
     def _validate(self, name: str, schedule: Schedule) -> None:
-        if not (
-            isinstance(name, str) and name.isprintable() and name == name.strip() and 0 < len(name) <= 200
-        ):
+        if not is_valid_name(name):
             raise invalid_schedule_error(name, "its name is invalid", "use 1 to 200 printable characters")
         if not isinstance(schedule, Schedule):
             raise invalid_schedule_error(
@@ -311,6 +309,8 @@ class ScheduleService:
         Raises:
             ScheduleError: If the schedule is read-only.
         """
+        if not (is_valid_name(name) or self.is_declared(name)):
+            return False
         with audited_action(self._plan, "schedule", f"schedule {name}") as action:
             if not any(self._stored.read([name])):
                 self._require_not_declared(name)
@@ -513,7 +513,7 @@ class ScheduleService:
     def unknown_schedule_error(self, name: str) -> ScheduleError:
         """Return the error for a name that no schedule has."""
         known = self.find_names()
-        close = get_close_matches(name, known[:1000], n=1)
+        close = get_close_matches(str(name), known[:1000], n=1)
         return ScheduleError(
             "SCHED-005",
             f'there is no schedule "{name}".',
