@@ -118,9 +118,6 @@ def prepare_examination(
     project: Project, import_timeout_s: float = IMPORT_TIMEOUT_S
 ) -> tuple[Plan, Callable[[], Celery], list[CeleriacError]]:
     """Return the arguments of `run_rules`, even if the app cannot be imported or no broker is reachable."""
-    from celeriac.app.store_locations import StoreLocations
-    from celeriac.doctor.exposure import find_exposed_tables
-
     problems = [] if project.declared_plan.observing else _find_plan_problems(project, import_timeout_s)
     import_errors = [problem for problem in problems if isinstance(problem, AppError)]
 
@@ -129,11 +126,7 @@ def prepare_examination(
             raise import_errors[0]
         return project.app(with_tasks=True)
 
-    plan = project.plan_with_reachable_broker()
-    if not plan.observing:
-        problems += [store.as_error() for store in StoreLocations(plan).find_former_stores()]
-        problems += find_exposed_tables(plan)
-    return plan, load_app_or_raise_import_error, problems
+    return project.plan_with_reachable_broker(), load_app_or_raise_import_error, problems
 
 
 def _print_mute(incident: str, until: float | None, as_json: bool) -> int:

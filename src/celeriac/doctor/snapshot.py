@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from celeriac.app.pending import PendingTasks
+from celeriac.app.store_locations import StoreLocations
 from celeriac.control import broker
 from celeriac.control.explaining.repeats import Repeat, find_unplanned_repeats
 from celeriac.control.fleet import processes
@@ -23,6 +24,7 @@ from celeriac.control.storage import outbox, probing, spool
 from celeriac.control.storage.probing import CONNECT_TIMEOUT_S, first_line_of_error
 from celeriac.coordination import open_document_reader, tables_exist
 from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
+from celeriac.doctor.exposure import find_exposed_tables
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
 from celeriac.errors import CeleriacError
@@ -214,6 +216,10 @@ class SystemSnapshot:
         self.other_stores = self._second_reading(
             "other_stores", lambda: probing.find_unavailable_stores(plan, load, others, self._within_s)
         )
+        self.former_stores = self._second_reading(
+            "former_stores", lambda: StoreLocations(plan).find_former_stores()
+        )
+        self.exposed_tables = self._reading("exposed_tables", lambda: find_exposed_tables(plan))
         self.declared = self._reading("declared", lambda: read_enabled_schedules(load()))
         self.schedules = self._reading("schedules", self._read_schedules)
         self.breakers = self._reading("breakers", self._read_breaker_reports)

@@ -12,6 +12,7 @@ import pytest
 from celeriac import Operator, Plan, Policy, Schedule, sleep, step
 from celeriac.app.store_locations import StoreLocations, record_stores
 from celeriac.control.storage.moving import forget_former_stores, move_coordination
+from celeriac.doctor import run_rules, select_rules
 from celeriac.doctor.exposure import find_exposed_tables
 from celeriac.doctor.release import check_release
 from celeriac.errors import CommandError
@@ -42,6 +43,13 @@ def contents(plan):
     return [store.trouble or store.contents for store in StoreLocations(plan).find_former_stores()]
 
 
+def diagnose(plan):
+    """Run the rule as the console and the notifier do, in each of their checks."""
+    report = run_rules(plan, None, (), select_rules(["plan"]), within_s=60)
+    assert report.unjudged == ()
+    return [(finding.code, finding.level) for finding in report.findings]
+
+
 def test_work_that_setting_state_leaves_behind_is_reported_and_moved(deploy, postgres_url, caplog):
     steps = []
 
@@ -63,11 +71,12 @@ def test_work_that_setting_state_leaves_behind_is_reported_and_moved(deploy, pos
     assert "1 stored schedule, 2 blocked tasks, 1 checkpointed task" in caplog.text
     report = check_release(new.plan, new.app, lambda _: new.app)
     assert (report.verdict, [error.code for error in report.errors()]) == ("broken", ["PLAN-360"])
+    assert diagnose(new.plan) == [("PLAN-360", "trouble")]
 
     moved = move_coordination(new.plan, None, lambda: new.app)
 
     assert (moved.schedules, moved.unseen) == (("daily",), ())
-    assert contents(new.plan) == []
+    assert contents(new.plan) == diagnose(new.plan) == []
     assert Operator(new.app).get_schedule("daily") == DAILY
     assert new.work(lambda: len(new.ran) == 3) == [0, 1, 2]
 
@@ -131,6 +140,7 @@ def test_doctor_names_a_role_that_can_read_the_tables(tmp_path, postgres_url, su
         warnings = find_exposed_tables(plan)
 
         assert [role in warning.message for warning in warnings] == [True] * is_exposed
+        assert diagnose(plan) == [("PLAN-362", "advice")] * is_exposed
         for warning in warnings:
             assert "public.letters" in warning.fix
             assert "orders" not in warning.fix

@@ -28,26 +28,37 @@ from celeriac.units import format_count, format_elapsed_seconds, format_local_ti
 _REFUSED_CALL = re.compile(
     r"[\w.<>]*?(?P<function>\w+)\(\) (missing \d+ required|takes |got (an unexpected|multiple|some positional))[^\n]*"
 )
+_STORE_IMPACTS = {
+    **dict.fromkeys(("PLAN-360", "PLAN-361"), "Schedules and tasks in the old store do not run."),
+    "PLAN-362": "That role can read the data of tasks.",
+}
 
 
-@rule(code="DOC-001", name="plan", level="trouble")
+@rule(code="DOC-001", name="plan", level="trouble", reads=("former_stores", "exposed_tables"))
 def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has errors or warnings.
 
     Processes may refuse to start, or behave differently than intended. These are the findings of `celeriac check`, with
     their own codes. An error is trouble, and a warning is advice.
     """
-    for problem in snapshot.problems:
-        if isinstance(problem, PlanError):
-            yield Finding(
-                code=problem.code,
-                at=problem.at or "the plan",
-                title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
-                message=problem.message,
-                fix=problem.fix or "correct the plan at this location",
-                facts={"known": ", ".join(problem.known)} if problem.known else {},
-                level="trouble" if problem.severity == "error" else "advice",
-            )
+    problems = [problem for problem in snapshot.problems if isinstance(problem, PlanError)]
+    try:
+        problems += [store.as_error() for store in snapshot.former_stores.result()]
+        problems += snapshot.exposed_tables.result()
+    except ReadingUnavailable:
+        if not problems:  # A slow store must not hide the other problems.
+            raise
+    for problem in problems:
+        yield Finding(
+            code=problem.code,
+            at=problem.at or "the plan",
+            title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
+            impact=_STORE_IMPACTS.get(problem.code, ""),
+            message=problem.message,
+            fix=problem.fix or "correct the plan at this location",
+            facts={"known": ", ".join(problem.known)} if problem.known else {},
+            level="trouble" if problem.severity == "error" else "advice",
+        )
 
 
 @rule(code="DOC-002", name="app-import", level="trouble")
