@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Sequence
 from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -16,6 +20,8 @@ from celeriac.system.private_files import make_private_file
 
 if TYPE_CHECKING:
     from celeriac.plan import Plan, Process
+    from celeriac.supervise.autoscale import AutoscaledPoolGroup
+    from celeriac.supervise.output import PrefixedOutput
 
 
 #: The file in the state directory that receives the processes' output while COMMAND uses the terminal.
@@ -60,56 +66,29 @@ def up_command(
     the project is already running. If COMMAND fails, its exit code is used.
     """
     import asyncio
-    import logging
-    import os
-    import sys
 
-    from msgspec.structs import replace
-
-    from celeriac.plan import build_console_process_spec, verify, worker_process
-    from celeriac.supervise.autoscale import AutoscaledPoolGroup, set_up_pool_autoscaling
     from celeriac.supervise.child import ForegroundUserCommand
     from celeriac.supervise.instance import SupervisorLock
     from celeriac.supervise.needs import wait_for_services
-    from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
     from celeriac.supervise.supervisor import ReloadSettings, Supervisor
     from celeriac.system.children import REPORT_EDITS_VARIABLE
 
-    latest_plan: list[Plan] = []
-
-    def list_processes_to_run() -> tuple[Process, ...]:
-        plan = apply_scale_options(project.read_plan(), scale)
-        verify(plan)
-        require_broker_in_use_still_listed(plan, project)
-        found = select_processes(plan, only)
-        latest_plan[:] = [plan]
-        if plan.console is None and not only and not argv and sys.stdout.isatty():
-            found += (build_console_process_spec(plan),)
-        return found
-
-    def build_autoscaler() -> AutoscaledPoolGroup | None:
-        edited_plan = latest_plan[-1]
-        stores = {name: getattr(plan, name) for name in edited_plan.beside_broker}
-        # Keep the selected broker, even if the edited plan would select another.
-        return set_up_pool_autoscaling(
-            replace(edited_plan, broker=plan.broker, brokers=(), **stores),
-            select_autoscaled_pools(edited_plan, only),
-        )
-
-    def find_needed_beat() -> Process | None:
-        edited_plan = latest_plan[-1]
-        if only or edited_plan.beat.replicas is not None or not _needs_beat(plan):
-            return None
-        (beat,) = select_processes(replace(edited_plan, beat=replace(edited_plan.beat, replicas=1)), ["beat"])
-        return replace(beat, argv=(*beat.argv, "--on-demand"))
-
-    initial_processes = list_processes_to_run()
+    selection = _ProcessSelection(project, only, scale, adds_console=not argv and sys.stdout.isatty())
+    initial_processes = selection.read_processes()
     wait_for_services(project.declared_plan)
     plan = project.lock_broker_choice(imports_app=False)
     environ = {**os.environ, **project.child_process_environ}
 
-    async def run_supervisor(instance: SupervisorLock, output: PrefixedOutput) -> int:
-        return await Supervisor(
+    with SupervisorLock(plan.state_folder) as instance:
+        output = _open_output(plan.state_folder / LOG_FILE if argv else None)
+        if not argv:
+            print_startup_summary(plan, initial_processes, select_autoscaled_pools(selection.plan, only))
+        # Purge while holding the lock, so that a second `up` cannot empty the queues of the first.
+        if any(queue.purge_at_start for queue in plan.queues.values()):
+            from celeriac.control.cancelling import purge_queues_at_start
+
+            purge_queues_at_start(plan, project.app)
+        supervisor = Supervisor(
             initial_processes,
             folder=plan.folder,
             instance=instance,
@@ -120,31 +99,85 @@ def up_command(
                 "PYTHONUNBUFFERED": "1",
                 REPORT_EDITS_VARIABLE: "" if reload or argv else "1",
             },
-            reload=ReloadSettings(plan=plan.source, processes=list_processes_to_run) if reload else None,
+            reload=ReloadSettings(plan=plan.source, processes=selection.read_processes) if reload else None,
             companion=ForegroundUserCommand(argv, environ) if argv else None,
-            elastic=build_autoscaler,
-            beat=find_needed_beat,
-            worker=lambda pool, replica: worker_process(latest_plan[-1], pool, replica),
-        ).run()
+            elastic=partial(selection.build_autoscaler, plan),
+            beat=partial(selection.find_needed_beat, plan),
+            worker=selection.worker,
+        )
+        return asyncio.run(supervisor.run())
 
-    with SupervisorLock(plan.state_folder) as instance:
-        log = plan.state_folder / LOG_FILE
-        if argv:
-            make_private_file(log)
-        output = PrefixedOutput(log.open("w") if argv else sys.stdout)
-        for name in ("celeriac.supervise", "celeriac.control"):
-            logger = logging.getLogger(name)
-            logger.addHandler(SupervisorLogHandler(output))
-            logger.setLevel(logging.INFO)
-            logger.propagate = False
-        if not argv:
-            print_startup_summary(plan, initial_processes, select_autoscaled_pools(latest_plan[-1], only))
-        # Purge while holding the lock, so that a second `up` cannot empty the queues of the first.
-        if any(queue.purge_at_start for queue in plan.queues.values()):
-            from celeriac.control.cancelling import purge_queues_at_start
 
-            purge_queues_at_start(plan, project.app)
-        return asyncio.run(run_supervisor(instance, output))
+class _ProcessSelection:
+    """The processes that `up` runs. `plan` is the latest valid version of the plan, which a reload replaces."""
+
+    plan: Plan
+
+    def __init__(
+        self, project: Project, only: Sequence[str], scale: Sequence[str], *, adds_console: bool
+    ) -> None:
+        self._project, self._only, self._scale = project, only, scale
+        self._adds_console = adds_console and not only
+
+    def read_processes(self) -> tuple[Process, ...]:
+        from celeriac.plan import build_console_process_spec, verify
+
+        plan = apply_scale_options(self._project.read_plan(), self._scale)
+        verify(plan)
+        require_broker_in_use_still_listed(plan, self._project)
+        found = select_processes(plan, self._only)
+        self.plan = plan
+        if plan.console is None and self._adds_console:
+            found += (build_console_process_spec(plan),)
+        return found
+
+    def worker(self, pool: str, replica: int) -> Process:
+        from celeriac.plan import worker_process
+
+        return worker_process(self.plan, pool, replica)
+
+    def build_autoscaler(self, started: Plan) -> AutoscaledPoolGroup | None:
+        from msgspec.structs import replace
+
+        from celeriac.supervise.autoscale import set_up_pool_autoscaling
+
+        stores = {name: getattr(started, name) for name in self.plan.beside_broker}
+        # Keep the selected broker, even if the edited plan would select another.
+        return set_up_pool_autoscaling(
+            replace(self.plan, broker=started.broker, brokers=(), **stores),
+            select_autoscaled_pools(self.plan, self._only),
+        )
+
+    def find_needed_beat(self, started: Plan) -> Process | None:
+        from msgspec.structs import replace
+
+        from celeriac.events import emit
+
+        try:
+            if self._only or self.plan.beat.replicas is not None or not _needs_beat(started):
+                return None
+        except Exception as error:  # Otherwise the supervisor would never ask again.
+            emit("supervise", "schedule.store_unavailable", error=repr(error))
+            return None
+        (beat,) = select_processes(replace(self.plan, beat=replace(self.plan.beat, replicas=1)), ["beat"])
+        return replace(beat, argv=(*beat.argv, "--on-demand"))
+
+
+def _open_output(log: Path | None) -> PrefixedOutput:
+    """Send the processes' output and the supervisor's log to a file, or else to the terminal."""
+    import logging
+
+    from celeriac.supervise.output import PrefixedOutput, SupervisorLogHandler
+
+    if log:
+        make_private_file(log)
+    output = PrefixedOutput(log.open("w") if log else sys.stdout)
+    for name in ("celeriac.supervise", "celeriac.control"):
+        logger = logging.getLogger(name)
+        logger.addHandler(SupervisorLogHandler(output))
+        logger.setLevel(logging.INFO)
+        logger.propagate = False
+    return output
 
 
 @click.command()

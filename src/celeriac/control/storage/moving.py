@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 
 import msgspec
 from celery import Celery
@@ -92,38 +93,25 @@ def move_between_brokers(
             running under a coordination store that is being left.
         BrokerError: If a broker is unreachable.
     """
-    _require_distinct_supported_brokers(plan, source, target)
-    # Leaving the broker in use also collects the tasks that were sent to the plan's fallback brokers.
-    old = plan if source == plan.broker else copy_plan_with_single_broker(plan, source)
-    new = copy_plan_with_single_broker(plan, target)
+    old, new = _plans_of_brokers(plan, source, target)
     app = load() if load is not None and plan.app is not None else None
-    old_app, new_app = (
-        get_or_create_app_for_plan_broker(old, app),
-        get_or_create_app_for_plan_broker(new, app),
-    )
-    for side in (old, new):
-        if BrokerSettings(side.broker).capabilities.has_server:
-            require_reachable_broker(side)
-    if _is_same_database_broker(old, new):
-        raise _same_broker_error(target)
+    old_app = get_or_create_app_for_plan_broker(old, app)
+    new_app = get_or_create_app_for_plan_broker(new, app)
+    _require_two_reachable_brokers(old, new)
+    new_flow = get_flow_control(new_app).context
+    has_consumers = partial(_has_consumers, old, lambda: old_app)
     with (
         audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
         closing(FlowContext(old, app=app)) as old_flow,
-        pause_limited_tasks_during_export(
-            old_flow,
-            get_flow_control(new_app).context,
-            _RUNS_TIMEOUT_S,
-            lambda: _has_consumers(old, lambda: old_app),
-        ) as has_workers,
+        pause_limited_tasks_during_export(old_flow, new_flow, _RUNS_TIMEOUT_S, has_consumers) as has_workers,
     ):
         started_at = time.time()
         if plan.payloads is not None:
             record_departure(old_flow, require_payload_store(new_app), started_at)
         schedules = _move_schedule_state(old, new)
-        new_flow = get_flow_control(new_app).context
         # A worker of the old broker could end a task after its outcomes have been copied.
-        was_idle = not (pending.count(["reserved"]).total() or _has_consumers(old, lambda: old_app))
+        was_idle = not (pending.count(["reserved"]).total() or has_consumers())
         record_move(new_flow, is_complete=False)
         if tables_exist(old.coordination, old.folder):
             record_move(old_flow, is_complete=False)
@@ -135,10 +123,7 @@ def move_between_brokers(
             export = TaskExportResult(dict(Counter(export.queues) + Counter(late.queues)), late.gaps)
         # Workers of the old broker may have stored more checkpoints in the meantime.
         copy_journals(old_flow, new_flow)
-        entry.outcome = (
-            f"{format_count(sum(export.queues.values()), 'message')}, "
-            f"{format_count(len(schedules), 'schedule')}"
-        )
+        entry.outcome = _describe_move(sum(export.queues.values()), len(schedules))
         remaining = pending.count(["reserved", "scheduled"])
         is_complete = not export.gaps and remaining.total() == 0
         record_move(new_flow, is_complete=is_complete and was_idle)
@@ -151,11 +136,7 @@ def move_between_brokers(
         scheduled=remaining.known_task_count(state="scheduled"),
         chords=count_unfinished_chords(old_app) if export.queues and old.results != new.results else 0,
         unseen=tuple(f"The {gap.store} may still hold tasks: {gap.message}." for gap in export.gaps),
-        left=tuple(
-            f"The {store.content} stay in the old {store.title}, {redacted(store.url)}."
-            for store in stores_of(old)
-            if not store.is_moved and store not in stores_of(new)
-        ),
+        left=_describe_stores_left(old, new),
     )
 
 
@@ -185,9 +166,7 @@ def move_coordination(
                 schedules += _move_coordination(
                     with_coordination(plan, store.url), load(), queues, on_progress
                 )
-                entry.outcome = (
-                    f"{format_count(queues.total(), 'message')}, {format_count(len(schedules), 'schedule')}"
-                )
+                entry.outcome = _describe_move(queues.total(), len(schedules))
             locations.set_status(store.url, "empty")
         elif source:
             raise CommandError(
@@ -244,6 +223,18 @@ def _move_coordination(
     return schedules
 
 
+def _describe_move(messages: int, schedules: int) -> str:
+    return f"{format_count(messages, 'message')}, {format_count(schedules, 'schedule')}"
+
+
+def _describe_stores_left(old: Plan, new: Plan) -> tuple[str, ...]:
+    return tuple(
+        f"The {store.content} stay in the old {store.title}, {redacted(store.url)}."
+        for store in stores_of(old)
+        if not store.is_moved and store not in stores_of(new)
+    )
+
+
 def _has_consumers(plan: Plan, load: LoadApp) -> bool:
     """Return whether a worker is consuming tasks. SQS reports only the messages that are in flight."""
     return any(
@@ -279,7 +270,8 @@ def _is_same_database_broker(old: Plan, new: Plan) -> bool:
     return len(identities) == 1
 
 
-def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) -> None:
+def _plans_of_brokers(plan: Plan, source: str, target: str) -> tuple[Plan, Plan]:
+    """Return the plan with each broker, after checking that they are distinct and supported."""
     if len({BrokerSettings(url, plan.folder).url_with_absolute_path for url in (source, target)}) == 1:
         raise _same_broker_error(target)
     for url in (source, target):
@@ -291,6 +283,17 @@ def _require_distinct_supported_brokers(plan: Plan, source: str, target: str) ->
                 known=["sqlite", "postgresql", "redis", "redis+cluster", "amqp", "sqs"],
                 fix="use a URL with one of these schemes",
             )
+    # Leaving the broker in use also collects the tasks that were sent to the plan's fallback brokers.
+    old = plan if source == plan.broker else copy_plan_with_single_broker(plan, source)
+    return old, copy_plan_with_single_broker(plan, target)
+
+
+def _require_two_reachable_brokers(old: Plan, new: Plan) -> None:
+    for side in (old, new):
+        if BrokerSettings(side.broker).capabilities.has_server:
+            require_reachable_broker(side)
+    if _is_same_database_broker(old, new):
+        raise _same_broker_error(new.broker)
 
 
 def _move_schedule_state(old: Plan, new: Plan) -> tuple[str, ...]:
