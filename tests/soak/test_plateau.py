@@ -14,6 +14,7 @@ from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 from uuid import uuid4
+from zlib import crc32
 
 import endurance_workload as tasks
 import psutil
@@ -33,6 +34,10 @@ KEEP_S, WEEK_S = 120, 7 * 86_400
 ROUND_S, ROUNDS_PER_SAMPLE, BLOCK = 10, 3, 30
 #: These tables get rows as time passes, whatever the load, and keep them for an hour or more.
 TIME_SERIES = ("queue_depths", "stats", "activity", "incident")
+#: The index of stored schedules has up to 256 documents, which would take hours to appear. These names share one.
+SCHEDULE_NAMES = [
+    name for name in map("customer-{}".format, range(int(MINUTES * 4000))) if crc32(name.encode()) % 256 == 0
+]
 MORE_PLAN = """
 [payloads]
 store = "file://{folder}/.celeriac/payloads"
@@ -70,10 +75,10 @@ def send_round(number: int, sender: Sender, engine, operator) -> None:
         tasks.plain.delay(sender.new_number())
     chain(tasks.chatty.s(uuid4().hex * 200), tasks.plain.si(sender.new_number())).delay()
     operator.set_schedule(
-        f"customer-{number}", celeriac.Schedule(task="endure.chatty", args=("stored",), every="5s")
+        SCHEDULE_NAMES[number], celeriac.Schedule(task="endure.chatty", args=("stored",), every="5s")
     )
     if number >= 2:
-        operator.delete_schedule(f"customer-{number - 2}")
+        operator.delete_schedule(SCHEDULE_NAMES[number - 2])
 
 
 def visit(port: int, path: str) -> bool:

@@ -32,7 +32,9 @@ def console_command(project: Project, address: str | None) -> None:
     from celeriac.plan import Console
     from celeriac.plan.topology import parse_host_and_port
     from celeriac.supervise.parent_link import notify_ready
+    from celeriac.system.collector import share_one_malloc_arena
 
+    share_one_malloc_arena()
     plan = project.lock_broker_choice()
     console = plan.console or Console()
     parts = parse_host_and_port(address or console.address)

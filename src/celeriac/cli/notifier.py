@@ -37,9 +37,11 @@ def notifier_command(project: Project, is_test: bool) -> int:
     from celeriac.doctor.notifying.notifier import INTERVAL_S, Notifier
     from celeriac.observe.logs import set_up_logs
     from celeriac.supervise.parent_link import notify_ready, restart_process
+    from celeriac.system.collector import share_one_malloc_arena
     from celeriac.system.loops import BackgroundLoop
     from celeriac.system.stopping import has_received_stop_signal, stop_on_signals
 
+    share_one_malloc_arena()
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan, load, problems = prepare_examination(project)
     has_import_error = any(not isinstance(problem, PlanError) for problem in problems)

@@ -1,10 +1,13 @@
-"""Keeps the garbage collector from scanning the modules that a process imports as it starts."""
+"""Adjusts the garbage collector and the memory allocator of Celeriac's own processes."""
 
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+
+_M_ARENA_MAX = -8
 
 
 @contextmanager
@@ -21,3 +24,15 @@ def long_lived_objects() -> Iterator[None]:
             gc.unfreeze()
         if was_enabled:
             gc.enable()
+
+
+def share_one_malloc_arena() -> None:
+    """Make glibc reuse freed memory across threads. Call this before starting any.
+
+    Otherwise a process that reads in short-lived threads grows until every arena has held the largest reading.
+    """
+    with suppress(AttributeError, ImportError, OSError, ValueError):  # Another C library.
+        if os.confstr("CS_GNU_LIBC_VERSION") and "MALLOC_ARENA_MAX" not in os.environ:
+            import ctypes  # noqa: PLC0415 - every command imports this module
+
+            ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)

@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from redis import Redis
 
+import celeriac
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
@@ -51,8 +52,8 @@ def target(self, *_):
     note("ran", self.request.id)
 
 @shared_task(name="shop.part")
-def part():
-    pass
+def part(seconds=0):
+    time.sleep(seconds)
 
 @shared_task(name="shop.parent")
 def parent():
@@ -88,8 +89,6 @@ if "outbox" in sys.argv:
     celeriac.outbox_table(sqlalchemy.MetaData()).create(engine, checkfirst=True)
     with engine.begin() as connection, celeriac.outbox(connection):
         target.delay()
-if "probe" in sys.argv:
-    part.delay().get(timeout=120)
 """
 
 
@@ -103,6 +102,11 @@ class Shop:
     def send(self, *kinds: str) -> None:
         done = self.project.run(sys.executable, "-c", SEND, *kinds, within=180)
         assert done.returncode == 0, done.stderr
+
+    def wait_for_queue(self) -> None:
+        """Wait until a worker has run a slow task, by when earlier tasks and their senders have finished."""
+        with closing(celeriac.create_app(self.project.folder / "celeriac.toml")) as app:
+            app.send_task("shop.part", (1,)).get(timeout=120)
 
     def start(self, role: str, release: str = "new", *, freezes: bool = False):
         self._replica += 1
@@ -230,10 +234,10 @@ def test_sender_that_resumes_hours_after_the_other_has_finished_sends_no_duplica
         eventually(lambda: shop.notes("frozen") == [task_id] * 2, within=120)
         first.signal_group(signal.SIGCONT)
     eventually(lambda: task_id in shop.notes("ran"), within=120)
-    shop.send("probe")  # The other sender has had time to record the send.
+    shop.wait_for_queue()
 
     shop.lifetimes_s(drops_within_s=20 * HOUR_S)
     frozen.signal_group(signal.SIGCONT)
     eventually(lambda: shop.notes("resumed") == shop.notes("frozen"), within=120)
-    shop.send("probe")
+    shop.wait_for_queue()
     assert shop.notes("ran").count(task_id) == 1

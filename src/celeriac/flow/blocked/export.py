@@ -249,8 +249,10 @@ def _copy_outcome(source: FlowContext, target: FlowContext, task_id: str, state:
     """Copy a task's final state. The value of a child goes first, because its parent reads that next."""
     if report := source.store.load_document(child_report_key(source, task_id, state.decode())):
         key = child_report_key(target, task_id, state.decode())
-        target.store.compare_and_swap(key, ABSENT, report.value, OUTCOME_TTL)
-    target.store.compare_and_swap(task_outcome_document_key(task_id), version, state, OUTCOME_TTL)
+        target.store.compare_and_swap(key, ABSENT, report.value, target.plan.keep_outcomes)
+    target.store.compare_and_swap(
+        task_outcome_document_key(task_id), version, state, target.plan.keep_outcomes
+    )
 
 
 def _move_parked_tasks(
