@@ -254,6 +254,17 @@ class DeadLetterService:
                 )
             return get_letter_or_raise(self._records, letter_id)
 
+    def find_problem_with_edit(self, letter: Letter, change: CallEdit) -> str | None:
+        """Return why the app would not accept a letter's changed call, or None if it would."""
+        try:
+            # An unreadable call would be edited as an empty one.
+            decode_call(letter, self._app)
+            return self.predict_failure(edit_letter_call(letter, change, self._app))
+        except UnreadableTaskCall as error:
+            return str(error)
+        except LetterError as error:
+            return error.message.rstrip(".")
+
     def edit_all(
         self, ids: Sequence[str], change: CallEdit, *, dry_run: bool = False
     ) -> LetterOperationResult:
@@ -261,15 +272,7 @@ class DeadLetterService:
 
         def check_and_edit(letter_id: str) -> None:
             letter = self._require_unresolved_letter(letter_id)
-            try:
-                # An unreadable call would be edited as an empty one.
-                decode_call(letter, self._app)
-                problem = self.predict_failure(edit_letter_call(letter, change, self._app))
-            except UnreadableTaskCall as error:
-                problem = str(error)
-            except LetterError as error:
-                problem = error.message.rstrip(".")
-            if problem is not None:
+            if (problem := self.find_problem_with_edit(letter, change)) is not None:
                 raise LetterError(
                     "LETTER-022",
                     f"dead letter {letter.id} was not edited: {problem}.",

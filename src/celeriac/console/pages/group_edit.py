@@ -98,11 +98,10 @@ def edit_and_replay_group(context: ConsoleContext, request: PageRequest) -> Acti
         # A hidden value could become visible in another task or under another name.
         require_permission_for_letter(context, request, "reveal", newest)
     # Most mistakes apply to every letter, so report them in the form.
-    if refused := context.letters.edit_all([newest.id], change, dry_run=True).failed:
-        reason = refused[0].error.partition("\n")[0].partition(" was not edited: ")[2]
+    if (reason := context.letters.find_problem_with_edit(newest, change)) is not None:
         raise ConsoleError(
             "CONSOLE-052",
-            f"The change does not fit the newest task of this group: {reason or refused[0].error} Nothing was changed.",
+            f"The change does not fit the newest task of this group: {reason}. Nothing was changed.",
             fix="correct the change",
         )
     return replay_or_discard_failure_group("replay", context, request, change=change)
