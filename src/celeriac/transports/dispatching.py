@@ -50,7 +50,7 @@ class DispatchingChannel(ChannelExtensions):
     def set_read_ahead(self, count: int) -> None:
         """Change `read_ahead_count`, as far as the broker can take messages back without counting a delivery."""
 
-    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+    def queues_to_requeue(self, queues: Collection[str]) -> Collection[str]:
         """Return those of the queues whose messages should go back to the broker, because all slots stay busy."""
         return queues
 

@@ -343,7 +343,7 @@ class Dispatcher:
         if channel.read_ahead_count:
             self._size.record_stall(now)
             emit("broker", "broker.given_back", count=len(waiting))
-        elif queues := channel.leave_to_others({delivery.queue for delivery in waiting}):
+        elif queues := channel.queues_to_requeue({delivery.queue for delivery in waiting}):
             self._give_back(self._withdraw(lambda delivery: delivery.queue in queues))
 
     def _update_prefetch_count(self) -> None:

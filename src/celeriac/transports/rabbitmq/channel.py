@@ -185,7 +185,7 @@ class Channel(SettlingChannel):
         self._on_prefetch_count_changed()
         self.wake()
 
-    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+    def queues_to_requeue(self, queues: Collection[str]) -> Collection[str]:
         """Stop consuming from those of the queues for which another worker may be idle.
 
         Giving a message back flags it as redelivered, so that is not worthwhile for the others.

@@ -83,7 +83,7 @@ class Channel(DispatchingChannel, PublishingChannel):
             if self._settle(message.delivery_tag, self._settler.give_back):
                 self.qos.ack(message.delivery_tag)
 
-    def leave_to_others(self, queues: Collection[str]) -> Collection[str]:
+    def queues_to_requeue(self, queues: Collection[str]) -> Collection[str]:
         # A message of a FIFO queue could lose one of its receives.
         return [queue for queue in queues if not is_fifo(queue)]
 
