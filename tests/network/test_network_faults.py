@@ -12,13 +12,15 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from math import inf
 from typing import NamedTuple
 
 import pytest
-from network_deployment import KINDS_OF_CALL, LEASE_S, Deployment, Host, running_deployment
+from network_deployment import KINDS_OF_CALL, LEASE_S, PATIENCE_S, Deployment, Host, running_deployment
 
+from servers.network_proxy import NetworkLink
+from servers.project import TASKS, Project
 from servers.redis_server import running_redis
 
 BROKERS = ["redis", "postgres", "rabbitmq"]
@@ -273,3 +275,46 @@ def test_release_that_starts_during_an_outage_is_recorded_after_it(broker, serve
         healed_at = time.monotonic()
         deployment.wait_until(lambda: "next" in deployment.releases(), "the release is not recorded")
         time_budget(time.monotonic() - healed_at, RECOVERY_S[broker])
+
+
+UP_PLAN = """
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+broker = "{broker}"
+coordination = "{coordination}"
+
+[queues.default]
+
+[pools.all]
+queues = ["default"]
+replicas = 0
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", ["redis", "postgres"])
+def test_up_adds_a_beat_after_its_check_has_lost_the_store(broker, servers, tmp_path, time_budget):
+    def make_project(name: str, coordination: str) -> closing[Project]:
+        plan = UP_PLAN.format(broker=servers["broker"], coordination=coordination)
+        return closing(Project(tmp_path / name, plan=plan, tasks=TASKS, environ={"C_FORCE_ROOT": "1"}))
+
+    with (
+        NetworkLink(servers["store"]) as link,
+        make_project("host", link.url) as host,
+        make_project("web", servers["store"]) as web,
+    ):
+        up = host.start_celeriac("up")
+        up.wait_for_log("ready:", within=PATIENCE_S)
+        link.cut()
+        time.sleep(6)  # One check begins, and never gets its reply.
+        link.forget()
+        saved = web.celeriac("schedule", "set", "sum", "shop.add", "1", "2", "--every", "1s")
+        assert saved.returncode == 0, saved.stderr
+        link.heal()
+        up.wait_for_log("schedule sum sent", within=PATIENCE_S)
+
+        link.cut()
+        signalled_at = time.monotonic()
+        up.stop()
+        time_budget(time.monotonic() - signalled_at, 20)

@@ -1,7 +1,11 @@
 """What `celeriac up` runs: --only and --scale over the plan."""
 
+import logging
+from unittest.mock import Mock
+
 import pytest
 
+from celeriac.cli import up
 from celeriac.cli.up import apply_scale_options, select_processes
 from celeriac.errors import CommandError
 from celeriac.plan import Plan, Pool, Queue
@@ -46,3 +50,13 @@ def test_empty_process_selection_is_rejected():
     with pytest.raises(CommandError) as refused:
         select_processes(apply_scale_options(PLAN, ["web=0"]), ["web"])
     assert refused.value.code in {"UP-011", "UP-012"}
+
+
+def test_unforeseen_error_does_not_end_the_check_for_a_beat(monkeypatch, caplog):
+    selection = up._ProcessSelection(None, (), (), adds_console=False)
+    selection.plan = Plan()
+    monkeypatch.setattr(up, "_needs_beat", Mock(side_effect=[ImportError("upgraded in place"), True]))
+    monkeypatch.setattr(logging.getLogger("celeriac.supervise"), "propagate", True)
+    assert selection.find_needed_beat(selection.plan) is None
+    assert "upgraded in place" in caplog.text
+    assert selection.find_needed_beat(selection.plan).kind == "beat"
