@@ -319,8 +319,8 @@ def _advice_on_settings_kept_at_celery_defaults(
             if has_beat:
                 yield make_advice(
                     "ADOPT-153",
-                    "`celeriac beat` uses Celeriac's scheduler. Intervals start again, unless it first starts within "
-                    "a day, in the directory of the celerybeat-schedule file.",
+                    "`celeriac beat` uses Celeriac's scheduler. Intervals start again, unless it finds Celery's file "
+                    "of last runs (beat_schedule_filename), and that file is less than a day old.",
                     at="[beat]",
                     fix="stop `celery beat` before `celeriac up`, or each schedule is sent twice",
                 )
