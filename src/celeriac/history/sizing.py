@@ -15,7 +15,7 @@ from celeriac.plan import Pool, pool_with_profile_defaults
 from celeriac.plan.cpus import cpu_count
 from celeriac.plan.executors import executor_named
 from celeriac.plan.tables.queues import ProfileName, Replicas
-from celeriac.plan.workers import PROCESS_BASED_EXECUTORS, max_worker_concurrency
+from celeriac.plan.workers import max_worker_concurrency
 from celeriac.records.tally import AttemptTotals
 from celeriac.units import format_duration, format_elapsed_seconds, format_size, parse_cpus
 
@@ -122,7 +122,9 @@ def classify_work(pool: Pool, totals: AttemptTotals, *, has_coroutines: bool = F
         return "ram"
     share = totals.cpu_share
     # A thread's coroutine computes in the thread of the event loop, where it is not measured.
-    if share is None or (has_coroutines and pool_with_profile_defaults(pool).executor == "threads"):
+    if share is None or (
+        has_coroutines and executor_named(pool_with_profile_defaults(pool).executor).has_threads
+    ):
         return None
     return "cpu" if share >= 0.5 and totals.active_s / totals.measured >= _SHORT_S else "io"
 
@@ -156,10 +158,10 @@ class _Adviser:
         self._pool = pool
         self._load = load
         self._cpus = cpus_per_worker(pool)
-        self._executor = pool_with_profile_defaults(pool).executor
+        self._executor = executor_named(pool_with_profile_defaults(pool).executor)
         self._profile = classify_work(pool, load.totals, has_coroutines=load.has_coroutines)
         #: The GIL lets only one thread of a worker compute at a time.
-        self._leaves_threads = self._profile == "cpu" and self._executor == "threads"
+        self._leaves_threads = self._profile == "cpu" and self._executor.has_threads
         self._settings: dict[str, Any] = {}
         self._notes: list[str] = []
 
@@ -202,15 +204,15 @@ class _Adviser:
     def _slots_per_worker(self) -> int:
         """Return the most slots that one worker can keep busy."""
         share, planned = self._load.totals.cpu_share or 0.0, _planned_concurrency(self._pool)
-        if executor_named(self._executor).has_one_slot:
+        if self._executor.has_one_slot:
             return 1
-        if executor_named(self._executor).is_cooperative:
+        if self._executor.is_cooperative:
             return max(_MAX_COROUTINES, planned)
         if self._profile == "cpu":
             return self._cpus
         if self._profile == "ram":
             return min(planned, self._cpus)
-        if self._executor == "threads":
+        if self._executor.has_threads:
             return max(math.ceil(1 / max(share, 1 / _MAX_THREADS)), planned)
         return max(math.ceil(self._cpus / max(share, 1 / _MAX_PROCESSES_PER_CPU)), planned)
 
@@ -231,7 +233,7 @@ class _Adviser:
             return slots
         if load.has_waited:
             reason = "Tasks have had to wait, so the pool is not made smaller."
-        elif load.slots > (1 - _MIN_SAVING) * planned or executor_named(self._executor).is_cooperative:
+        elif load.slots > (1 - _MIN_SAVING) * planned or self._executor.is_cooperative:
             reason = "The pool is large enough."
         elif load.observed_s < _MIN_OBSERVED_S:
             observed = format_elapsed_seconds(load.observed_s)
@@ -266,7 +268,7 @@ class _Adviser:
         if replicas > pool.replica_range.max:
             if self._profile == "cpu":
                 self._notes.append(f"Each worker needs {self._cpus} CPUs of its own.")
-            elif self._load.has_coroutines and not executor_named(self._executor).is_cooperative:
+            elif self._load.has_coroutines and not self._executor.is_cooperative:
                 self._notes.append('For async def tasks, executor = "asyncio" has cheaper slots.')
         return concurrency, replicas
 
@@ -290,7 +292,7 @@ class _Adviser:
 
     def _choose_memory(self, concurrency: int) -> tuple[int | None, int | None]:
         peak_bytes = self._load.totals.memory_bytes
-        if not peak_bytes or self._executor not in PROCESS_BASED_EXECUTORS:
+        if not peak_bytes or not self._executor.has_processes:
             return None, None
         child_bytes = _round_up_memory(2 * peak_bytes)
         # Each process can reach its limit before it is replaced.

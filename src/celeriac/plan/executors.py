@@ -18,6 +18,8 @@ class ExecutorCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         pool_class: The path with which `-P custom` loads it, unless Celery knows its name.
         extra: The package extra that installs its library.
         has_processes: Its slots are child processes, which can be recycled and autoscaled.
+        settles_in_parent: Its main process acknowledges for its slots, which the broker must support.
+        has_threads: Its slots are a fixed number of threads.
         has_one_slot: It runs its tasks in the worker's main thread.
         is_cooperative: Its tasks share one thread, and are switched only while they wait.
         is_green: Its library patches the standard library.
@@ -33,6 +35,8 @@ class ExecutorCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     pool_class: str | None = None
     extra: str | None = None
     has_processes: bool = False
+    settles_in_parent: bool = False
+    has_threads: bool = False
     has_one_slot: bool = False
     is_cooperative: bool = False
     is_green: bool = False
@@ -70,6 +74,7 @@ EXECUTORS = {
             module="celeriac.executors.processes.prefork_pool",
             pool_class="celeriac.pools.processes:TaskPool",
             has_processes=True,
+            settles_in_parent=True,
             interrupts=True,
             time_limits=TIME_LIMITS,
         ),
@@ -78,6 +83,7 @@ EXECUTORS = {
             use="I/O-bound tasks that use any library",
             typical_concurrency="dozens",
             module="celery.concurrency.thread",
+            has_threads=True,
         ),
         ExecutorCapabilities(
             name="asyncio",
@@ -129,8 +135,12 @@ def executor_named(name: str | None) -> ExecutorCapabilities:
 
 def executor_of_pool_class(pool_class: type) -> ExecutorCapabilities:
     """Return the nearest executor from which a pool class derives."""
+    return executor_of_modules(*(base.__module__ for base in pool_class.__mro__))
+
+
+def executor_of_modules(*modules: str) -> ExecutorCapabilities:
+    """Return the executor of the first module that has one."""
     by_module = {executor.module: executor for executor in EXECUTORS.values()}
-    modules = (base.__module__ for base in pool_class.__mro__)
     return next((by_module[module] for module in modules if module in by_module), UNKNOWN_EXECUTOR)
 
 

@@ -18,6 +18,7 @@ from celeriac.errors import ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending import PendingState, PendingTask
 from celeriac.plan import Plan
+from celeriac.plan.executors import executor_of_modules
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
 
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
 
 _REPLY_TIMEOUT_S = 1.5
 _MAX_RESIZE = 1000
-#: The modules of the executors that have a fixed number of slots.
-_FIXED_SIZE_EXECUTOR = re.compile(r"\b(?:threads?|solo)\b")
 #: Two simultaneous requests would both pass the check for the last slot.
 _RESIZING = threading.Lock()
 
@@ -128,18 +127,19 @@ def _versions_and_memory_of_stock_worker(report: str, usage: object) -> dict[str
 
 def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetails:
     pool = stats.get("pool") or {}
-    executor = pool.get("implementation")
+    pool_class = pool.get("implementation")
+    executor = executor_of_modules(str(pool_class).partition(":")[0])
     return WorkerDetails(
-        executor=executor,
+        executor=pool_class,
         # After a resize, prefork still reports its initial size as "max-concurrency".
-        slots=len(pool.get("processes", ())) if "prefork" in str(executor) else pool.get("max-concurrency"),
+        slots=len(pool["processes"]) if "processes" in pool else pool.get("max-concurrency"),
         prefetch=stats.get("prefetch_count"),
         uptime_s=stats.get("uptime"),
         memory_bytes=extra.get("memory_bytes"),
         versions=extra["versions"],
         accepted=dict(stats.get("total") or {}),
         tasks=(),
-        can_resize=not _FIXED_SIZE_EXECUTOR.search(str(executor)),
+        can_resize=not (executor.has_threads or executor.has_one_slot),
     )
 
 

@@ -69,7 +69,7 @@ def _check_pool_time_limits_and_concurrency(report: ProblemReport, name: str, po
 def _check_processes_executor_can_ack_on_broker(
     report: ProblemReport, plan: Plan, name: str, pool: Pool
 ) -> None:
-    if pool_with_profile_defaults(pool).executor != "processes":
+    if not executor_named(pool_with_profile_defaults(pool).executor).settles_in_parent:
         return
     urls = split_failover_urls(";".join(plan.broker_urls))
     unsupported_scheme = next(
@@ -81,7 +81,7 @@ def _check_processes_executor_can_ack_on_broker(
             "PLAN-183",
             f'pool "{truncate_text(name)}" uses the processes executor, which cannot acknowledge messages on a '
             f'"{truncate_text(unsupported_scheme)}" broker.',
-            known=["prefork", "threads", "solo", "asyncio", "gevent"],
+            known=executor_names(lambda executor: not executor.settles_in_parent),
             fix='write executor = "prefork"',
             needs=[("broker",)],
         )
