@@ -14,6 +14,7 @@ from celery import signals, version_info
 from celery.app.events import Events
 from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import Reject, TimeLimitExceeded
+from celery.fixups.django import DjangoFixup
 from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
@@ -113,8 +114,7 @@ class Request(CeleryRequest):
                 raise TimeLimitExceeded(timeout)  # noqa: TRY301 - receivers expect a traceback
             except TimeLimitExceeded as error:
                 info = ExceptionInfo()
-                if self.acknowledged or not self.may_run_again_after_timeout():
-                    self.call_on_failure(error, info)
+                self.call_on_failure(error, info)
                 self._announce_failure(error, info, sends_event=True)
         if self.task.acks_late and self.may_run_again_after_timeout():
             self.reject(requeue=True)
@@ -179,6 +179,13 @@ def adjust_prefetch_after_pool_resize(consumer: Any, slots: int) -> None:
 def is_submitted_to_pool(request: Any) -> bool:
     """Return whether a request that has not started yet has already been submitted to the pool."""
     return getattr(request, "_apply_result", None) is not None
+
+
+def close_django_connections(app: Any) -> None:
+    """Close this thread's database connections as Celery does after a task, if the app uses Django."""
+    for fixup in app._fixups:
+        if isinstance(fixup, DjangoFixup):
+            fixup.worker_fixup.close_database()
 
 
 def cancel_request(request: Any, pool: Any) -> None:

@@ -59,9 +59,12 @@ class TimeLimitHandler(billiard_pool.TimeoutHandler):
             super().on_soft_timeout(job)
 
     def on_hard_timeout(self, job: Any) -> None:
-        if not _has_task_function_returned(job):
-            with _ending_commands_of(None if job.ready() else job):
-                super().on_hard_timeout(job)
+        if job.ready() or _has_task_function_returned(job):
+            return
+        for pid in job.worker_pids():
+            RUNNING.interrupt(0, pid)
+        with _ending_commands_of(job):
+            super().on_hard_timeout(job)
 
 
 def _has_task_function_returned(job: Any) -> bool:

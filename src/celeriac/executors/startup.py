@@ -17,10 +17,10 @@ from celeriac.executors.fork_hazards import warn_of_fork_hazards
 from celeriac.executors.time_limits import enforces, unenforced_time_limit_warnings
 from celeriac.plan.check import check_disk_durability
 from celeriac.plan.executors import UNKNOWN_EXECUTOR, ExecutorCapabilities, executor_of_pool_class
+from celeriac.steps.task_run import WORKER
 from celeriac.system.children import REPORT_EDITS_VARIABLE
 from celeriac.system.posix import require_posix
 from celeriac.system.task_commands import COMMANDS
-from celeriac.tasks.cancelling import WORKER
 from celeriac.worker.edits import report_edits
 
 
@@ -45,7 +45,6 @@ def _on_worker_ready(sender: Any, **_: Any) -> None:
     executor = executor_of_pool_class(get_implementation(worker.pool_cls))
     if executor.is_cooperative:
         COMMANDS.track_shared_process()
-    WORKER.soft_s, WORKER.hard_s = worker.soft_time_limit, worker.time_limit
     WORKER.enforces_soft_limit = partial(enforces, executor, "soft_time_limit")
     _warn_of_unenforced_time_limits(worker, executor)
     if untested := describe_untested_celery():

@@ -40,10 +40,10 @@ from celeriac.plan import Plan
 from celeriac.plan.executors import UNKNOWN_EXECUTOR, executor_of_pool_class
 from celeriac.plan.time_limits import stop_timeout
 from celeriac.publish.rescue import forward_rescued, wait_for_rescued
+from celeriac.steps.task_run import WORKER
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.waker import EventLoopWaker
-from celeriac.tasks.cancelling import WORKER
 from celeriac.units import format_duration
 from celeriac.worker.run_log import run_log_of
 
@@ -294,6 +294,10 @@ class Shutdown(bootsteps.StartStopStep):
         if not self._interrupted and not self._times.cold_requests:
             emit("worker", "worker.overdue", timeout=format_duration(_STOP_TIMEOUTS[self._worker]))
         self._interrupted.append(request)
+        if self._executor is not UNKNOWN_EXECUTOR:
+            # A task that catches its termination has not done its work, and must not succeed.
+            pid = request.worker_pid if self._executor.has_processes else None
+            RUNNING.interrupt(id(request.delivery_info), pid)
         try:
             cancel_request(request, self._worker.pool)
         except Exception as error:  # The pool cannot stop tasks, or a server is unavailable.

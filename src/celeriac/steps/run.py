@@ -39,10 +39,12 @@ from celeriac.steps.suspending import Waits
 from celeriac.steps.task_run import (
     CURRENT_RUN,
     FORGIVEN_FIELD,
+    WORKER,
     TaskRun,
     delivered_arguments,
     delivery_of,
     output_of,
+    time_limits_of,
 )
 from celeriac.steps.transactions import (
     TRANSACTION_CHECKS,
@@ -58,8 +60,6 @@ T = TypeVar("T")
 
 MAX_STEPS = 10_000
 MAX_TOTAL_BYTES = 16 * 1024 * 1024
-#: The worker's own soft and hard time limits, for the tasks that have none.
-POOL_TIME_LIMITS: list[float | None] = [None, None]
 #: The coroutine of the running task's function.
 MAIN_COROUTINE: ContextVar[object] = ContextVar("celeriac-main-coroutine", default=None)
 _creating = threading.Lock()
@@ -110,10 +110,8 @@ async def await_as_main_task(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def _time_limit_s(run: TaskRun) -> float:
-    sent_hard, sent_soft = run.request.timelimit or (None, None)
-    soft = sent_soft or run.task.soft_time_limit or POOL_TIME_LIMITS[0]
-    hard = sent_hard or run.task.time_limit or POOL_TIME_LIMITS[1]
-    return min(map(float, filter(None, (soft, hard))), default=math.inf)
+    soft_s, hard_s = time_limits_of(run)
+    return min(map(float, filter(None, (soft_s, hard_s or WORKER.default_hard_s))), default=math.inf)
 
 
 class ResumableRun:

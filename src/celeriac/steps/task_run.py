@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from contextvars import ContextVar
+from contextvars import ContextVar, Token
 from copy import deepcopy
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from kombu.serialization import loads, prepare_accept_content
@@ -37,6 +39,7 @@ class TaskRun(Protocol):
     output: OutputLedger | None
     has_ended: bool
     body: EncodedBody | None
+    offered: Token[TaskRun | None] | None
     started_at: float
     main_task: asyncio.Task[Any] | None
 
@@ -51,6 +54,35 @@ class TaskRun(Protocol):
     def hold(self, context: AbstractContextManager[object]) -> None: ...
     def is_final(self, error: Exception) -> bool: ...
     def ends_without_dead_letter(self, error: Exception) -> bool: ...
+
+
+@dataclass
+class WorkerLimits:
+    """What running tasks need to know about their worker.
+
+    Attributes:
+        soft_s, hard_s: The time limits of the tasks that have none of their own.
+        default_hard_s: Celeriac's default limit. Resumable tasks heed it even where nothing enforces it.
+        enforces_soft_limit: Returns whether the executor raises a task's soft time limit itself.
+        is_interrupting: Returns whether a shutdown has stopped waiting for the running tasks.
+    """
+
+    soft_s: float | None = None
+    hard_s: float | None = None
+    default_hard_s: float | None = None
+    enforces_soft_limit: Callable[[BoundTask], bool] = lambda _: False
+    is_interrupting: Callable[[], bool] = lambda: False
+
+
+WORKER = WorkerLimits()
+
+
+def time_limits_of(run: TaskRun) -> tuple[float | None, float | None]:
+    """Return the soft and the hard time limit that a run's message, task or worker specifies, in seconds."""
+    sent_hard, sent_soft = run.request.timelimit or (None, None)
+    soft_s = sent_soft or run.task.soft_time_limit or WORKER.soft_s
+    hard_s = sent_hard or run.task.time_limit or WORKER.hard_s
+    return soft_s, hard_s
 
 
 def output_of(run: TaskRun) -> OutputLedger:

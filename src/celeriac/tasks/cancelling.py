@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Token
 from dataclasses import dataclass
 from typing import NoReturn
 
@@ -16,10 +16,9 @@ from celeriac.errors import CoordinationError
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled
 from celeriac.flow.interventions.revocations import is_revoked_since
-from celeriac.protocols import BoundTask
 from celeriac.steps.interruptions import Interruption
 from celeriac.steps.scopes import BLOCKING, drive
-from celeriac.steps.task_run import CURRENT_RUN, TaskRun
+from celeriac.steps.task_run import CURRENT_RUN, WORKER, TaskRun, time_limits_of
 from celeriac.system.pool_process import SLOT
 
 _READ_EVERY_S = 1.0
@@ -34,25 +33,6 @@ class TimedOut(Reject):
 
     Celery neither stores nor retries a `Reject`, so the main process treats it like a limit that the pool has enforced.
     """
-
-
-@dataclass
-class WorkerLimits:
-    """What the tasks in a worker's main process need to know about that worker.
-
-    Attributes:
-        soft_s, hard_s: The time limits of the tasks that have none of their own.
-        enforces_soft_limit: Returns whether the executor raises a task's soft time limit itself.
-        is_interrupting: Returns whether a shutdown has stopped waiting for the running tasks.
-    """
-
-    soft_s: float | None = None
-    hard_s: float | None = None
-    enforces_soft_limit: Callable[[BoundTask], bool] = lambda _: False
-    is_interrupting: Callable[[], bool] = lambda: False
-
-
-WORKER = WorkerLimits()
 
 
 @dataclass
@@ -91,7 +71,11 @@ def raise_if_cancelled() -> None:
         SoftTimeLimitExceeded: Once, if the task has exceeded its soft time limit.
     """
     run = CURRENT_RUN.get()
-    if run is None or run.flow is None or run.request.is_eager:
+    # A task that was called with `apply()` stops together with its caller.
+    while run is not None and run.request.is_eager:
+        caller = None if run.offered is None else run.offered.old_value
+        run = None if caller is Token.MISSING else caller
+    if run is None or run.flow is None:
         return
     checks: _Checks = vars(run.request).setdefault(_CHECKS_FIELD, _Checks())
     if checks.stop is not None:
@@ -127,13 +111,11 @@ def _check_store(run: TaskRun, flow: FlowControl, checks: _Checks) -> None:
 
 
 def _check_time_limits(run: TaskRun, checks: _Checks) -> None:
-    task, age_s = run.task, time.monotonic() - run.started_at
-    sent_hard, sent_soft = run.request.timelimit or (None, None)
-    hard_s = sent_hard or task.time_limit or WORKER.hard_s
+    age_s = time.monotonic() - run.started_at
+    soft_s, hard_s = time_limits_of(run)
     if hard_s and age_s >= float(hard_s):
         checks.unwind(run, TimedOut(hard_s))  # type: ignore[no-untyped-call]
-    soft_s = sent_soft or task.soft_time_limit or WORKER.soft_s
-    is_raised = checks.has_raised_soft_limit or WORKER.enforces_soft_limit(task)
+    is_raised = checks.has_raised_soft_limit or WORKER.enforces_soft_limit(run.task)
     if soft_s and age_s >= float(soft_s) and not is_raised:
         checks.has_raised_soft_limit = True
         raise SoftTimeLimitExceeded

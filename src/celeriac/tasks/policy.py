@@ -20,7 +20,7 @@ from celeriac.plan import Plan, Policy, TaskResults, policy_for
 from celeriac.plan.rules.flow import find_ordering_problem
 from celeriac.runtime import find_runtime, plan_with_app_policies
 from celeriac.security import message_guard_of
-from celeriac.steps.run import POOL_TIME_LIMITS
+from celeriac.steps.task_run import WORKER
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.former_names import register_former_names, validate_former_names
@@ -203,8 +203,8 @@ def set_default_time_limit(worker: Any) -> None:
         worker: Celery's `WorkController`, after its pool has been created and before it is started.
     """
     if worker.time_limit is None and worker.soft_time_limit is None:
-        worker.pool.options["timeout"] = TIME_LIMIT_S
-    POOL_TIME_LIMITS[:] = worker.soft_time_limit, worker.pool.options.get("timeout") or worker.time_limit
+        worker.pool.options["timeout"] = WORKER.default_hard_s = TIME_LIMIT_S
+    WORKER.soft_s, WORKER.hard_s = worker.soft_time_limit, worker.time_limit
 
 
 def cap_soft_time_limit_at_hard_limit(task: Any, pool_soft_limit_s: float | None) -> None:

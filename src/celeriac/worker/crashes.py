@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from traceback import walk_tb
 from typing import Any
 
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.app.task import Context, Task
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
+from celeriac.compat.worker import close_django_connections
 from celeriac.events import emit
 from celeriac.tasks.outcomes import ProcessDied
 
@@ -74,10 +78,27 @@ def call_on_failure_method(
     """Call a task's own `on_failure` for a failure that its tracer has not seen. An exception is only logged."""
     if getattr(task.on_failure, "__func__", None) is Task.on_failure:
         return  # Reading the arguments may need the payload store.
+    try:
+        with calling_handlers(task, context):
+            task.on_failure(error, context.id, context.args, context.kwargs, exc_info)
+    except (Exception, SystemExit) as failure:
+        emit("tasks", "task.on_failure_raised", task=task.name, task_id=context.id, error=repr(failure))
+
+
+@contextmanager
+def calling_handlers(task: Any, context: Context) -> Iterator[None]:
+    """Give failure handlers outside the tracer the task's request, and close their Django connections afterwards."""
     task.request_stack.push(context)
     try:
-        task.on_failure(error, context.id, context.args, context.kwargs, exc_info)
-    except Exception as failure:
-        emit("tasks", "task.on_failure_raised", task=task.name, task_id=context.id, error=repr(failure))
+        yield
     finally:
         task.request_stack.pop()
+        # The next handler would otherwise reuse a connection that the database has dropped in the meantime.
+        with suppress(Exception):
+            close_django_connections(task.app)
+
+
+def is_raised_by_on_failure(task: Any, error: BaseException) -> bool:
+    """Return whether an error comes from a task's `on_failure` method."""
+    code = getattr(task.on_failure, "__code__", None)
+    return any(frame.f_code is code for frame, _ in walk_tb(error.__traceback__))

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache, wraps
 from operator import attrgetter
@@ -53,7 +52,9 @@ from celeriac.tasks.suspects import IS_SUSPECT, RUN_ID
 from celeriac.transports.driver import channel_extensions_or_default
 from celeriac.worker.crashes import (
     call_on_failure_method,
+    calling_handlers,
     exception_info,
+    is_raised_by_on_failure,
     requeue_cause,
     source_queue_name,
     to_worker_lost_error,
@@ -95,7 +96,7 @@ class Request(compat.Request):
     #: The error that the pool has reported.
     _error: BaseException | None = None
     _interruption: Interrupted | None = None
-    _is_started = _is_finished = _is_log_sent = _has_called_on_failure = False
+    _is_started = _is_accepted = _is_finished = _is_log_sent = _has_called_on_failure = False
 
     def __init_subclass__(cls, **options: object) -> None:
         """Finish a success that Celery does not acknowledge. Its strategy overrides `on_success` in a subclass."""
@@ -142,6 +143,7 @@ class Request(compat.Request):
             # The task was terminated while it waited for a thread, which its pool cannot kill. Raising skips the run.
             self.announce_terminated()
             raise
+        self._is_accepted = True
         if self.acknowledged and channel_extensions_or_default(self.message.channel).has_thread_safe_acks:
             # Flush the batched early ack. If the worker were killed before sending it, the task would run twice.
             self.message.channel.qos.request_ack_flush()
@@ -170,7 +172,7 @@ class Request(compat.Request):
         try:
             super().terminate(pool, signal)  # type: ignore[no-untyped-call]
         except NotImplementedError:
-            if not self.is_function_running:
+            if not self._is_accepted:
                 raise
             state.revoked.add(self.id)
 
@@ -235,7 +237,7 @@ class Request(compat.Request):
             is_rejected = isinstance(outcome, Failed) and outcome.reason == "rejected"
             if isinstance(outcome, Failed):
                 self.call_on_failure(error, exc_info)
-            with self._calling_handlers() if is_rejected else nullcontext():
+            with calling_handlers(self.task, self.context) if is_rejected else nullcontext():
                 super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
             self._finish_if_acked_early()
         except Exception as failure:
@@ -253,16 +255,23 @@ class Request(compat.Request):
             else:
                 self._outcome = self._failure_or(self._failure("timeout", error))
         try:
-            with nullcontext() if soft else self._calling_handlers():
+            with nullcontext() if soft else calling_handlers(self.task, self.context):
                 super().on_timeout(soft, timeout)
             if not soft:
                 self._finish_if_acked_early()
-        except Exception as failure:
-            self._requeue_after_error(failure)
+        except (Exception, SystemExit) as failure:
+            if not is_raised_by_on_failure(self.task, failure):
+                self._requeue_after_error(failure)
+                return
+            # Celery 5.7 calls the method itself, and skips the rest after an error.
+            emit("tasks", "task.on_failure_raised", task=self.name, task_id=self.id, error=repr(failure))
+            self.send_event("task-failed", exception=repr(self._error))
+            self._finish(self._failure_or(Crashed()))
 
     def call_on_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
         """Call the task's `on_failure` method for a final failure, unless that has happened."""
-        if not self._has_called_on_failure:
+        is_final = self._is_finished or isinstance(self._outcome, Failed)
+        if is_final and not self._has_called_on_failure:
             self._has_called_on_failure = True
             call_on_failure_method(self.task, self.context, error, exc_info)
 
@@ -436,7 +445,7 @@ class Request(compat.Request):
         if self.acknowledged and not self.task.acks_late and self._interruption is None:
             self._finish(self._outcome)
 
-    def _requeue_after_error(self, error: Exception) -> None:
+    def _requeue_after_error(self, error: BaseException) -> None:
         # Pools only log exceptions from their callbacks, so the message would stay unacknowledged forever.
         if self.acknowledged:
             raise error
@@ -518,7 +527,7 @@ class Request(compat.Request):
 
     def _store_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
         """Store FAILURE and notify errbacks, the chord, signals and events, as Celery does for a lost worker."""
-        with self._calling_handlers():
+        with calling_handlers(self.task, self.context):
             with storing_failure(self.name, self.id):
                 self.task.backend.mark_as_failure(
                     self.id, error, exc_info.traceback, request=self.context, store_result=self.store_errors
@@ -534,15 +543,6 @@ class Request(compat.Request):
                 einfo=exc_info,
             )
         self.send_event("task-failed", exception=safe_repr(error), traceback=exc_info.traceback)
-
-    @contextmanager
-    def _calling_handlers(self) -> Iterator[None]:
-        """Let the failure handlers that run in the main process see the task's request."""
-        self.task.request_stack.push(self.context)
-        try:
-            yield
-        finally:
-            self.task.request_stack.pop()
 
     def _fail_chord(self, error: BaseException) -> None:
         """Report the failure only to the chord that is waiting for this task or for the end of its chain."""

@@ -314,6 +314,15 @@ def test_first_slots_may_start_slowly_and_a_later_one_that_hangs_is_replaced(pro
     eventually(lambda: len((made.folder / "forks").read_text().split()) >= 4, within=WITHIN_S)
 
 
+@pytest.mark.full
+def test_stopping_worker_does_not_wait_for_slots_that_are_still_starting(project):
+    tasks = TASKS + "@signals.worker_process_init.connect\ndef load(**_):\n    time.sleep(600)\n"
+    made = project(plan=PLAN.format(broker="sqlite:///broker.db", lease_s=10), tasks=tasks)
+    worker = made.start_celeriac("worker", "web")
+    worker.wait_for_log("Connected to")
+    assert worker.stop() == 0, worker.log
+
+
 def test_process_that_a_task_forks_exits_instead_of_continuing_as_the_slot(project):
     tasks = TASKS + (
         "@shared_task(name='shop.fork')\n"

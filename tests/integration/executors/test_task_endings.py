@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import signal
 from contextlib import contextmanager
 
+import celery
 import pytest
 
 import celeriac
@@ -37,6 +37,8 @@ class Job(Task):
     def on_failure(self, exc, task_id, args, kwargs, einfo):
         assert self.request.id == task_id
         note(args[0], f"failed:{type(exc).__name__}")
+        if args[0].endswith(("raises", "exits")):
+            raise KeyError("broken") if args[0].endswith("raises") else SystemExit(3)
 
 def work(key):
     note(key, "began")
@@ -56,6 +58,18 @@ def loops(key):
     finally:
         note(key, "clean")
 
+@shared_task(name="applies")
+def applies(key):
+    loops.apply((key,))
+
+@shared_task(name="catches", base=Job)
+def catches(key):
+    try:
+        note(key, "began")
+        time.sleep(600)
+    except BaseException:
+        return "incomplete"
+
 @shared_task(name="compensates")
 def compensates(key):
     with celeriac.on_cancel("undo", note, key, "undone"):
@@ -70,11 +84,15 @@ async def awaits(key):
         await asyncio.sleep(0.8)
         note(key, "clean")
 
+@shared_task(name="repeats", base=Job, acks_on_timeout=False, acks_on_failure_or_timeout=False)
+def repeats(key):
+    time.sleep(600)
+
 @shared_task(name="fails", base=Job)
 def fails(key):
-    if key == "killed":
+    if key.startswith("killed"):
         os.kill(os.getpid(), signal.SIGKILL)
-    if key == "slow":
+    if key.startswith("slow"):
         time.sleep(600)
     raise Reject(requeue=False) if key == "rejected" else ValueError(key)
 """
@@ -103,8 +121,8 @@ def dead_letters(shop):
 @pytest.mark.parametrize("executor", ["threads", "solo", "asyncio"])
 def test_task_stops_itself_where_its_executor_cannot_stop_it(project, executor):
     with running_shop(project, executor) as (shop, worker, app):
-        for name, key, last in (("loops", "cancelled", "clean"), ("compensates", "undoing", "undone")):
-            result = app.send_task(name, (key,))
+        for key, last in (("loops", "clean"), ("applies", "clean"), ("compensates", "undone")):
+            result = app.send_task(key, (key,))
             eventually(lambda key=key: notes(shop, key))
             celeriac.Operator(app).cancel(result.id)
             eventually(lambda key=key, last=last: notes(shop, key) == ["began", last])
@@ -145,15 +163,42 @@ def test_on_failure_runs_once_for_every_final_failure(project, executor):
         "rejected": "Reject",
         "killed": "WorkerLostError",
         "slow": "TimeLimitExceeded",
+        "killed-exits": "WorkerLostError",
+        "slow-raises": "TimeLimitExceeded",
+        "slow-exits": "TimeLimitExceeded",
     }
     with running_shop(project, executor) as (shop, worker, app):
-        results = [app.send_task("fails", (key,), time_limit=1 if key == "slow" else None) for key in errors]
+        results = [app.send_task("fails", (key,), time_limit=1 if "slow" in key else None) for key in errors]
         eventually(lambda: all(result.failed() for result in results), within=120)
-        worker.signal(signal.SIGTERM)
-        worker.wait()
+        assert worker.stop() == 0
+        assert dead_letters(shop).keys() == {result.id for result in results}
     assert {key: notes(shop, key) for key in errors} == {
         key: [f"failed:{name}"] for key, name in errors.items()
     }
+
+
+@pytest.mark.full
+def test_on_failure_runs_after_the_last_of_several_timeouts(project):
+    with running_shop(project, "processes") as (shop, _, app):
+        app.send_task("repeats", ("repeated",), time_limit=1)
+        eventually(lambda: dead_letters(shop), within=120)
+        # Celery 5.7 itself calls it after each of them.
+        assert len(notes(shop, "repeated")) == (1 if celery.VERSION < (5, 7) else 3)
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "gevent"])
+def test_task_that_catches_its_termination_does_not_succeed(project, executor):
+    with running_shop(project, executor) as (shop, worker, app):
+        limited = app.send_task("catches", ("limited",), time_limit=1)
+        eventually(limited.ready)
+        interrupted = app.send_task("catches", ("interrupted",))
+        eventually(lambda: notes(shop, "interrupted"))
+        assert worker.stop() == 0
+        assert not interrupted.ready()
+        assert celeriac.Operator(app).cancel(interrupted.id).withdrawn == (interrupted.id,)
+        # gevent raises the limit inside the task, which may handle it.
+        assert app.AsyncResult(limited.id).state == ("SUCCESS" if executor == "gevent" else "FAILURE")
 
 
 @pytest.mark.full

@@ -1,4 +1,4 @@
-"""Database connections of `async def` tasks: a server that drops them once fails no later task."""
+"""Database connections of `async def` tasks and failure handlers: a server that drops them fails no later one."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from servers.waiting import eventually
 
 TASKS = """\
 import asyncio
+import os
 
-from celery import shared_task
+from celery import Task, shared_task
 from django.contrib.auth.models import Group
 
 
@@ -30,7 +31,18 @@ async def read():
         names.append(group.name)
         await asyncio.sleep(0.02)
     return len(names)
+
+
+class Marking(Task):
+    def on_failure(self, exc, task_id, args, kwargs, einfo):
+        Group.objects.create(name=args[0])
+
+
+@shared_task(name="shop.crash", base=Marking, acks_late=False)
+def crash(name):
+    os._exit(1)
 """
+OTHERS = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
 ASK = """
 from celery import group
 from shop.tasks import count, read
@@ -38,11 +50,8 @@ answer = group(each.s() for each in [count, read] * 5).apply_async().get(timeout
 """
 
 
-@pytest.mark.parametrize("executor", ["solo", "threads", "prefork", "processes", "asyncio"])
-@pytest.mark.full
-def test_tasks_run_after_the_database_dropped_every_connection(
-    project: Any, postgres_server: Any, executor: str
-) -> None:
+def start_site(project: Any, postgres_server: Any, executor: str) -> tuple[DjangoSite, str]:
+    """Start a worker, and return its site and the address of its database."""
     address = postgres_server.new_database()
     database = {
         "ENGINE": "django.db.backends.postgresql",
@@ -62,14 +71,36 @@ def test_tasks_run_after_the_database_dropped_every_connection(
         connection.execute("INSERT INTO auth_group (name) VALUES ('a'), ('b'), ('c')")
     worker = site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web")
     worker.wait_for_log("ready.")
+    return site, address
+
+
+@pytest.mark.parametrize("executor", ["solo", "threads", "prefork", "processes", "asyncio"])
+@pytest.mark.full
+def test_tasks_run_after_the_database_dropped_every_connection(
+    project: Any, postgres_server: Any, executor: str
+) -> None:
+    site, address = start_site(project, postgres_server, executor)
     assert site.ask(ASK) == [6, 3] * 5
-    others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     with psycopg.connect(address, autocommit=True) as connection:
 
         def has_no_other_connections() -> bool:
-            return connection.execute(f"SELECT count(*) {others}").fetchone() == (0,)
+            return connection.execute(f"SELECT count(*) {OTHERS}").fetchone() == (0,)
 
-        connection.execute(f"SELECT pg_terminate_backend(pid) {others}")
+        connection.execute(f"SELECT pg_terminate_backend(pid) {OTHERS}")
         eventually(has_no_other_connections)
         assert site.ask(ASK) == [6, 3] * 5
         eventually(has_no_other_connections)
+
+
+@pytest.mark.parametrize("executor", ["prefork", "processes"])
+@pytest.mark.full
+def test_on_failure_after_a_crash_runs_after_the_database_dropped_every_connection(
+    project: Any, postgres_server: Any, executor: str
+) -> None:
+    site, address = start_site(project, postgres_server, executor)
+    with psycopg.connect(address, autocommit=True) as connection:
+        for name in ("before", "after"):
+            site.ask(f"from shop.tasks import crash\nanswer = crash.delay({name!r}).id")
+            query = "SELECT 1 FROM auth_group WHERE name = %s"
+            eventually(lambda name=name, query=query: connection.execute(query, (name,)).fetchone())
+            connection.execute(f"SELECT pg_terminate_backend(pid) {OTHERS}")

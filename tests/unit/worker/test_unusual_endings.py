@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from celery import signals
 from celery.concurrency.solo import TaskPool
+from celery.concurrency.thread import TaskPool as ThreadPool
 from celery.exceptions import Reject, WorkerLostError
 from celery.worker import state
 
@@ -141,6 +142,13 @@ def test_a_task_that_a_stopping_worker_loses_is_requeued_and_not_poison(
     request.on_failure(exception_info(WorkerLostError("signal 15")))
     workers.close()
     assert (shop.take_queued(), shop.take_dead_letters()) == ([request.id], {})
+
+
+def test_terminating_a_thread_whose_function_has_just_ended_raises_nothing(shop: Shop, start: Start) -> None:
+    request = start(shop.a)
+    request.terminate(ThreadPool(1, app=shop.app))
+    request.on_failure(exception_info(Cancelled()), return_ok=True)
+    assert (shop.take_queued(), shop.take_dead_letters(), request.was_revoked) == ([], {}, True)
 
 
 @pytest.mark.parametrize("report", ["success", "crash"])

@@ -365,7 +365,7 @@ class TaskPool(prefork.TaskPool):
     def _kill_if_stuck_at_startup(self, slot: SlotProcessHandle) -> None:
         """Apply `worker_proc_alive_timeout` to a later process, on top of the time that its predecessors needed.
 
-        Like prefork, the pool waits for its first processes indefinitely.
+        Like prefork, the pool waits for its first processes indefinitely, unless it is stopping.
         """
         if slot.pid not in self._starting_pids:
             return
@@ -374,9 +374,9 @@ class TaskPool(prefork.TaskPool):
             self._starting_pids.discard(slot.pid)
             self._longest_start_s = max(self._longest_start_s or 0.0, spent_s)
             return
-        if slot.is_original or self._longest_start_s is None:
+        if not self.is_stopping and (slot.is_original or self._longest_start_s is None):
             return
-        if spent_s > timeout_s + self._longest_start_s:
+        if spent_s > timeout_s + (self._longest_start_s or 0.0):
             logger.error(
                 "%s did not start within worker_proc_alive_timeout (%s s)", slot.process.name, timeout_s
             )

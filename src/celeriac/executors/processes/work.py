@@ -22,6 +22,7 @@ from celeriac.executors.processes.slot_memory import UNWATCHED_S, Field, SlotSha
 from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
+from celeriac.system.running_tasks import RUNNING
 from celeriac.system.task_commands import COMMANDS
 from celeriac.worker.runs import RUNS
 
@@ -202,6 +203,8 @@ class InlineSlotPool(BasePool):
     def _on_terminate_signal(self, signum: int, frame: FrameType | None) -> None:
         is_from_parent = self._note_signal_of_parent(Field.TERMINATED_RUN)
         if self._number and self._memory[Field.TERMINATED_RUN] == self._number:
+            if self._memory[Field.TIMED_OUT_RUN] == self._number:
+                RUNNING.interrupt(0, self._pid)
             exit_like_prefork_child_on_signal(signum, frame)
         if not is_from_parent:
             # Only the parent knows whether the signal went to the whole worker, in which case the task may finish.
