@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 from datetime import timedelta
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -16,6 +17,7 @@ from celeriac.control.actions.rescheduling import reschedule
 from celeriac.control.explaining.verdict import describe_blocked_task
 from celeriac.control.policies import pausing
 from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.deadletters import CallEdit
 from celeriac.deadletters.ordering import held_keys_chore
 from celeriac.doctor.rules.waiting import check_limit_backlog
 from celeriac.doctor.snapshot import SystemSnapshot
@@ -74,7 +76,9 @@ class Ledger(Shop):
     def sweep_after_expiry(self, key: str = "a") -> None:
         """Let a key's reservation expire, and sweep as a worker does."""
         limit, permits = f"shop/task/shop.*={key}", self.flow.context.permits
-        self.flow.sweeper.is_pending = LostDependencyDetector(self.app).is_task_pending
+        self.flow.sweeper.is_pending = partial(
+            LostDependencyDetector(self.app).is_task_pending, must_start=True
+        )
         [ticket] = permits.running_and_reserved_tickets(limit)
         request = ConcurrencyPermitRequest(limit, 1, ticket, 0)
         permits.reserve_permits([request], timedelta(milliseconds=1))
@@ -159,7 +163,8 @@ def test_one_key_gets_another_limit_until_it_is_reset(open_ledger, name):
     ledger.flow.steering.refresh()
     ledger.send("a1 a2 a3 b1")
     assert ledger.queued() == 2
-    assert ledger.operator.find(ledger.ids["a2"]).task.blocked_by == name
+    next_step = describe_blocked_task(ledger.operator.find(ledger.ids["a2"]).task)[2]
+    assert next_step.replace("'", "").endswith(f"limits {name} --key a --concurrency N")
     with patch("celeriac.control.policies.limits.READ_EVERY_S", 0):
         ledger.operator.set_limit(name, key="a")
     ledger.flow.steering.refresh()
@@ -212,7 +217,8 @@ def test_an_ordered_key_waits_for_a_retry_and_other_keys_continue(open_ledger):
     ledger.app.send_task("shop.work", ("a3", "a"))
     assert ledger.run() == "a1 b1"
     assert "including its retries" in describe_blocked_task(ledger.operator.find(ledger.ids["a2"]).task)[1]
-    ledger.sweep_after_expiry()
+    with patch("celeriac.flow.blocked.sweeper._LOST_AFTER_S", 0):
+        ledger.sweep_after_expiry()
     assert ledger.run() == ""
     ledger.wake()
     assert ledger.run() == "a1 a2 a3"
@@ -256,6 +262,31 @@ def test_a_replay_that_dies_again_keeps_the_key_waiting(stopped):
     )
 
 
+@pytest.mark.parametrize(("task", "queued"), [("shop.other", 1), ("elsewhere", 2)])
+def test_a_replay_as_another_task_holds_the_key_only_if_they_share_it(stopped, task, queued):
+    stopped.app.task(stopped.work.run.__wrapped__, name="elsewhere", shared=False)
+    assert stopped.letters.replay([stopped.letter()], change=CallEdit(task=task)).done
+    assert (stopped.queued(), sorted(stopped.run().split())) == (queued, ["a1", "a2", "a3"])
+
+
+def test_a_key_does_not_wait_for_a_retry_that_expires_before_it_is_due(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = OSError()
+    ledger.send("a1", expires=200)
+    ledger.send("a2")
+    assert ledger.run() == "a1"
+    with patch("celeriac.flow.blocked.sweeper._LOST_AFTER_S", 0):  # The retry counts as a queued message.
+        ledger.sweep_after_expiry()
+    assert ledger.run() == "a2"
+
+
+def test_a_call_whose_task_lacks_the_key_argument_is_refused(open_ledger):
+    ledger = open_ledger()
+    task = ledger.task(lambda customer: None, policy=Policy(key="custmer"))
+    with pytest.raises(AppError, match='no argument "custmer"'):
+        task.delay(1)
+
+
 def test_why_and_doctor_name_the_dead_letter(stopped):
     letter = stopped.letter()
     _, sentence, next_step = describe_blocked_task(stopped.operator.find(stopped.ids["a3"]).task)
@@ -263,7 +294,7 @@ def test_why_and_doctor_name_the_dead_letter(stopped):
     assert f"celeriac dead discard {letter}" in next_step
     with patch("celeriac.doctor.rules.waiting._LONG_BLOCKED_S", 0):
         [finding] = check_limit_backlog.judge(SystemSnapshot(stopped.plan, lambda: stopped.app))
-    assert (finding.title, finding.affected) == ("shop.work is waiting for a dead letter", 2)
+    assert (finding.title, finding.affected) == ("shop.work is waiting for an earlier call's dead letter", 2)
     assert f"celeriac dead replay {letter}" in finding.fix
 
 

@@ -29,7 +29,7 @@ from celeriac.deadletters import (
 )
 from celeriac.deadletters.call import decode_message, load_message
 from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
-from celeriac.deadletters.ordering import hand_key_to_sweeper, release_key
+from celeriac.deadletters.ordering import hand_key_to_sweeper, has_left_key, release_key
 from celeriac.errors import BrokerError, CeleriacError, CoordinationError, LetterError, PayloadError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
@@ -475,12 +475,11 @@ class DeadLetterService:
                 holds = [hold for hold in LetterHolds(context).read() if hold.letter in ids]
             for hold in holds:
                 letter = get_letter_or_raise(self._records, hold.letter)
-                if letter.state == "discarded":
-                    release_key(get_flow_control(self._app), hold)
-                elif (
-                    letter.original is None
-                ):  # An edit may have made it another task, which has other limits.
-                    hand_key_to_sweeper(get_flow_control(self._app), hold, shortens=False)
+                flow = get_flow_control(self._app)
+                if letter.state == "discarded" or has_left_key(flow, hold, letter):
+                    release_key(flow, hold)
+                else:
+                    hand_key_to_sweeper(flow, hold, shortens=False)
         except CeleriacError as error:
             emit("flow", "flow.sweep_failed", error=error.message)
 

@@ -14,13 +14,22 @@ from celeriac.system.janitor import Chore
 if TYPE_CHECKING:
     from celery import Celery
 
-    from celeriac.records import DeadLetterStore
+    from celeriac.records import DeadLetterStore, Letter
 
 _LETTERS_PER_READ = 500
 
 
+def has_left_key(flow: FlowControl, hold: LetterHold, letter: Letter) -> bool:
+    """Return whether an edit has made a dead letter a task that does not share the waiting calls' limit."""
+    if letter.original is None:
+        return False
+    message = letter.to_message()
+    limit = flow.rules.ordered_limit_for(flow.context.policy_for_task(message.name), message)
+    return limit is None or (message.key is not None and limit.name != flow.holds.limit_of(hold))
+
+
 def release_key(flow: FlowControl, hold: LetterHold) -> None:
-    """Start the next call of a key whose dead letter has been discarded."""
+    """Start the next call of a key whose dead letter will not run under it."""
     if (reservation := flow.holds.reservation_of(hold)) is not None:
         handoffs = flow.context.permits.cancel_reservation(reservation.limit, reservation.ticket, None)
         flow.dispatcher.publish_released_tasks(handoffs)

@@ -122,7 +122,11 @@ def key_from_task_arguments(
     """Return the canonical value of the argument that the policy names as `key`, or "" if there is none."""
     if task.policy is None or task.policy.key is None:
         return ""
-    value = argument_at(task, task.policy.key, args, kwargs)
+    try:
+        value = argument_at(task, task.policy.key, args, kwargs)
+    except LookupError:
+        require_key_argument(task, task.policy.key)
+        raise
     return "" if value is _MISSING else canonical_limit_key(task.app, value)
 
 

@@ -41,6 +41,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         capacity: The limit's number of permits, or the size of a full batch.
         backlog: How many tasks are waiting for the same limit or batch, including this one.
         holders: The ids of the tasks that hold the permits, or the claim, that this task is waiting for.
+        has_own_limit: Whether an operator has given its key another limit.
         is_ordered: Whether the limit is `ordered`, so that its holder keeps the permit through retries.
         letter: The id of the holder's dead letter, for which an ordered task is waiting.
         worker: The name of the worker that holds a reserved or running task.
@@ -66,6 +67,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     capacity: int | None = None
     backlog: int | None = None
     holders: Public[tuple[str, ...]] = ()
+    has_own_limit: bool = False
     is_ordered: bool = False
     letter: Public[str | None] = None
     worker: Public[str | None] = None

@@ -15,6 +15,7 @@ from celeriac.coordination.permits import (
 )
 from celeriac.flow.blocked.export import export_blocked_tasks
 from celeriac.flow.blocked.tasks import BlockedTask, BlockedTasks
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore, key_override_name
 from celeriac.flow.key_names import (
     PERMIT_KINDS,
     REASONS,
@@ -114,7 +115,12 @@ class BlockedTaskStore(BlockedTasks):
                 letter = next((hold.letter for hold in holds.read() if holds.limit_of(hold) == limit), None)
                 is_ordered = bool(letter or self._context.policy_for_task(task.message.name).ordered)
                 pending = replace(pending, is_ordered=is_ordered, letter=letter)
-            return replace(pending, capacity=usage.capacity, holders=holders)
+            overrides = PauseAndOverrideStore(self._plan.name, self._context.store).limit_overrides()
+            is_whole_limit = kind == "limit" and subject == pending.blocked_by
+            has_own_limit = (
+                not is_whole_limit and key_override_name(pending.blocked_by or "", pending.key) in overrides
+            )
+            return replace(pending, capacity=usage.capacity, holders=holders, has_own_limit=has_own_limit)
         if kind == "paused":
             self._context.steering.refresh()
             pause = self._context.steering.active_pauses().get(subject)

@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,6 +24,7 @@ from celeriac.flow.merging.batches import find_batch_id_of_call
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import OUTCOME_TTL, TaskDependencyTracker
 from celeriac.message import TaskMessage, wire
+from celeriac.message.task import epoch_seconds
 from celeriac.runtime import runtime_of
 
 if TYPE_CHECKING:
@@ -88,11 +90,18 @@ class LostDependencyDetector:
         misses = sum(item.is_complete and item.at >= awaited_since for item in self._searches)
         return misses == self._searches.maxlen
 
-    def is_task_pending(self, task_id: str) -> bool:
-        """Return whether a task is in a store that can be searched, or may be in one that is unavailable."""
+    def is_task_pending(self, task_id: str, *, must_start: bool = False) -> bool:
+        """Return whether a task is in a store that can be searched, or may be in one that is unavailable.
+
+        Args:
+            must_start: Whether to disregard a task that expires before it is due.
+        """
         with PendingTasks.of(self._app) as pending:
             lookup = pending.find(task_id)
-        return lookup.task is not None or not all(gap.is_unsupported for gap in lookup.gaps)
+        if (task := lookup.task) is None:
+            return not all(gap.is_unsupported for gap in lookup.gaps)
+        expires_at = epoch_seconds(task.described.expires) if must_start and task.described else 0.0
+        return not 0 < expires_at < (task.due_at or 0.0)
 
     def _is_moving(self) -> bool:
         found = self._context.store.load_document(self._context.names.document_key("moving"))
@@ -151,4 +160,5 @@ class LostDependencyDetectorBootstep(bootsteps.Step):
         super().__init__(worker, **options)
         if (flow := runtime_of(worker.app).gate) is not None:
             detector = LostDependencyDetector(worker.app)
-            flow.sweeper.is_gone, flow.sweeper.is_pending = detector.is_task_lost, detector.is_task_pending
+            flow.sweeper.is_gone = detector.is_task_lost
+            flow.sweeper.is_pending = partial(detector.is_task_pending, must_start=True)

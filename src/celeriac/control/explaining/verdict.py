@@ -66,8 +66,11 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
             sentence = f"{name} is ordered{key}, and is waiting until {earlier} {awaited}.{position}"
         case "concurrency":
             limit = f'the concurrency limit "{subject}"{key}'
+            option = ""
+            if task.has_own_limit:
+                limit, option = f"{limit}, which has an override", f" --key {shell_quote(task.key)}"
             sentence = f"{name} is waiting for {limit}.{position}{_describe_permit_holders(task)}"
-            next_step = f"to run more at once: celeriac limits {shell_quote(subject)} --concurrency N"
+            next_step = f"to run more at once: celeriac limits {shell_quote(subject)}{option} --concurrency N"
         case "rate":
             sentence = f'{name} is waiting for the rate limit "{subject}"{key}{until}.{position}'
             next_step = f"to raise the rate: celeriac limits {shell_quote(subject)} --rate RATE"

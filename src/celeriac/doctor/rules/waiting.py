@@ -307,16 +307,15 @@ def _describe_wait_for_letters(queue: str, held: list[HeldKey]) -> Finding:
     count, task, letter = sum(key.waiting for key in held), held[0].first.name, held[0].letter
     letters = format_short_name_list([key.letter for key in held])
     return Finding(
-        at=f"ordered keys of queue {queue}",
-        title=f"{task} is waiting for a dead letter",
+        at=f"queue {queue} (ordered keys)",
+        title=f"{task} is waiting for an earlier call's dead letter",
         task=task,
         affected=count,
         unit="blocked call",
         calls=CallQuery(queue=queue, state="blocked"),
         subject=Subject("dead-letters"),
         impact="Later calls with the same key do not start until the dead letter is replayed or discarded.",
-        message=f"{format_waiting_count(count)} behind {format_count(len(held), 'dead letter')} "
-        f"of ordered keys: {letters}",
+        message=f"{format_waiting_count(count)} behind {format_count(len(held), 'dead letter')}: {letters}",
         fix=describe_letter_choices(letter),
         facts={"blocked": count, "keys": len(held)},
     )

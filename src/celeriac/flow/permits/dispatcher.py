@@ -164,6 +164,8 @@ class PermitDispatcher:
 
     def _keep_turn_until_due(self, retry: TaskMessage) -> None:
         """Make the later calls of an `ordered` key wait for a retry, however long its delay is."""
+        if 0 < retry.expires_at < retry.due_at:
+            return  # It will never run.
         if (limit := self._ordered_limit_for(retry)) and (wait_s := retry.due_at - time.time()) > 0:
             ttl = timedelta(seconds=wait_s) + RESERVATION
             self._context.permits.extend_reservation(self._request(retry, limit), ttl)
