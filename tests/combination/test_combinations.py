@@ -23,10 +23,13 @@ from simulation.scenario import (
     FIRST_SEED_WITH_STREAMS,
     HAND_OFF_FAULTS,
     PAIRS,
+    SCHEDULES,
     SEEDS_THAT_ADD_A_TASK,
     SEEDS_WITH_PAYLOADS,
+    TENANT_FEATURES,
     Act,
     Fault,
+    Send,
     generate,
 )
 
@@ -41,6 +44,7 @@ SEEDS = {
     "postgres": range(74, 77),
     "postgres-broker": range(6, 12),
 }
+TENANT_SEEDS = (1072, 1142)
 SOAK_SEEDS = range(1000, 1000 + int(os.environ.get("CELERIAC_SOAK_SEEDS", "1000")))
 _HISTORY_LINES = 80
 
@@ -160,6 +164,20 @@ def test_a_deploy_that_adds_a_task_keeps_the_guarantees(simulate):
     reports = simulate("redis", "--logs", *SEEDS_THAT_ADD_A_TASK[:2])
     assert_no_violations("redis", reports)
     assert all("postponing the unknown task" in "".join(report["history"]) for report in reports)
+
+
+def test_fair_limits_ordered_keys_and_stored_schedules_keep_the_guarantees(simulate):
+    scenarios = [generate(seed) for seed in TENANT_SEEDS]
+    assert {feature for it in scenarios for feature in it.features} >= set(TENANT_FEATURES)
+    assert {step.form for it in scenarios for step in it.steps if isinstance(step, Send)} >= set(SCHEDULES)
+    assert_no_violations("redis", simulate("redis", "ordered//0", *TENANT_SEEDS))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("store", STORES)
+def test_a_fault_does_not_change_the_order_of_an_ordered_key(simulate, store):
+    reports = faults_at_hand_offs(simulate, store, "ordered", is_exhaustive=False)
+    assert_no_violations(store, [*reports, *simulate(store, *TENANT_SEEDS)])
 
 
 def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):

@@ -81,6 +81,12 @@ BUGS = {
         "unfinished",
         ("119", "43", "5"),
     ),
+    "dead-letter-not-awaited": Bug(
+        "celeriac.flow.permits.ordering:LetterHolds.add",
+        lambda _, holds, letter, request: holds._context.permits.cancel_reservation(*request[0:3:2], None),
+        "ordered",
+        ("ordered//0",),
+    ),
     "blocked-not-counted": Bug(
         "celeriac.app.pending.blocked:BlockedTaskStore.count", lambda *_: [], "count", ("1-29",)
     ),

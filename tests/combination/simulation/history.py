@@ -66,6 +66,8 @@ class Run:
     started_at: float
     ended_at: float = inf
     outcome: str = "running"
+    #: When `charge_cost` has returned for each further token.
+    charged_at: list[float] = field(default_factory=list)
 
     @property
     def key(self) -> str:
@@ -106,6 +108,7 @@ class History:
         faults: The kinds of the faults that struck.
         actions: When each operator action was first started.
         pauses: The target, start and end of each pause.
+        discarded: When the dead letter of each task id was discarded, and its reason.
     """
 
     scenario: Scenario
@@ -114,6 +117,7 @@ class History:
     faults: list[str] = field(default_factory=list)
     actions: dict[str, float] = field(default_factory=dict)
     pauses: list[tuple[str, float, float]] = field(default_factory=list)
+    discarded: dict[str, tuple[float, str]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
     last_event_at: float = 0.0

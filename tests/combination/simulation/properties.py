@@ -13,6 +13,7 @@ from simulation.scenario import (
     NEWEST_WINS,
     OUTCOME_REMEMBERED_S,
     PLAN_CHANGES,
+    SCHEDULES,
     SENDERS,
     TOKENS_PER_S,
     UNIQUE,
@@ -26,9 +27,10 @@ PAUSE_TAKES_S = 2.1
 _LATENCY_S = 0.08
 #: The length of a resumable call's loop.
 ITEMS = 4
+KEY_PAUSE_S = 3.0
 _FINAL_RESULTS = ("SUCCESS", "FAILURE", "REVOKED", "IGNORED")
 #: Something waits for these calls by their own id, so they are never merged.
-_NEVER_MERGED = ("task_id", "beat", "group", "chain", "chord")
+_NEVER_MERGED = ("task_id", "beat", "group", "chain", "chord", *SCHEDULES)
 
 
 def final_state(history: History, seen: Observation, call: Call) -> str | None:
@@ -207,7 +209,9 @@ def check_runs(history: History) -> Iterator[str]:
         _check_pauses,
         _check_limits,
         _check_costs,
+        _check_key_pauses,
         _check_order,
+        _check_ordered_keys,
         _check_newest_wins,
         _check_items,
     ):
@@ -295,11 +299,16 @@ def _check_limits(history: History) -> Iterator[str]:
         for runs in _by_limit(history, by_tenant=True):
             yield from _check_overlap("unique", runs, 1)
     # A late reply delays a start that the store has already counted.
-    if scenario.has("rate") and "late reply" not in history.faults:
+    # With `charge_cost`, a rate counts the calls within a run instead of its start.
+    if scenario.has("rate") and "late reply" not in history.faults and not _is_charged(history):
         for runs in _by_limit(history):
             for first, last in zip(runs, runs[scenario.starts_per_s :], strict=False):
                 if last.started_at - first.started_at < 1 - _LATENCY_S:
                     yield f"rate: more than {scenario.starts_per_s} runs started in a second, from {first} to {last}."
+
+
+def _is_charged(history: History) -> bool:
+    return history.scenario.has_streams and history.scenario.has("charges")
 
 
 def _check_costs(history: History) -> Iterator[str]:
@@ -308,10 +317,26 @@ def _check_costs(history: History) -> Iterator[str]:
         return
     shared = [run for run in history.runs if _is_under_first_plan(history, run)]
     for runs in [shared] if scenario.has("limit") else _by_limit(history):
-        for first in runs:
+        for first in () if _is_charged(history) else runs:
             window = [run for run in runs if 0 <= run.started_at - first.started_at < 1 - _LATENCY_S]
             if sum(run.calls[0].tokens for run in window) > TOKENS_PER_S:
                 yield f"cost: {_names(window)} started within a second, which exceeds the rate."
+        charges = [
+            charge for run in runs for charge in zip(run.charged_at, (run.calls[0].tokens, 1), strict=False)
+        ]
+        for since, _ in charges:
+            if sum(tokens for at, tokens in charges if 0 <= at - since < 1 - _LATENCY_S) > TOKENS_PER_S:
+                yield f"cost: the calls that were charged within a second of {since:.3f} exceed the rate."
+
+
+def _check_key_pauses(history: History) -> Iterator[str]:
+    for runs in () if history.faults else _by_limit(history):
+        for paused, run in itertools.product(runs, runs):
+            if (
+                paused.outcome == "paused"
+                and 0.2 < run.started_at - paused.ended_at < KEY_PAUSE_S - _LATENCY_S
+            ):
+                yield f"pause: {run} started while {paused} had paused its key."
 
 
 def check_streams(history: History, read: Callable[[str], list[object]]) -> Iterator[str]:
@@ -354,6 +379,22 @@ def _check_order(history: History) -> Iterator[str]:
         for first, second in itertools.pairwise(started):
             if first.number > second.number:
                 yield f"order: {first} started before {second}."
+
+
+def _check_ordered_keys(history: History) -> Iterator[str]:
+    """No call of an ordered key starts while another one has started and not ended, whatever the faults."""
+    for runs in _by_limit(history) if history.scenario.has("ordered") else ():
+        for run, following in itertools.pairwise(runs):
+            has_ended = (
+                history.discarded.get(run.task_id, (inf,))[0] <= following.started_at
+                or any(call.is_targeted or call.expires_at <= following.started_at for call in run.calls)
+                or any(
+                    other.outcome in ("succeeded", "replaced") and other.started_at <= run.started_at
+                    for other in run.calls[0].runs
+                )
+            )
+            if following.task_id != run.task_id and not has_ended:
+                yield f"ordered: {following} started after {run} had {run.outcome}, and before it had ended."
 
 
 def _check_newest_wins(history: History) -> Iterator[str]:

@@ -31,6 +31,12 @@ FIRST_SEED_WITH_ENCODINGS = 400
 FIRST_SEED_WITH_STREAMS = 700
 #: From this seed on, some resumable calls wait for children.
 FIRST_SEED_WITH_CHILDREN = 800
+#: From this seed on, scenarios have priorities, stored schedules and some of `TENANT_FEATURES`.
+SEEDS_WITH_TENANTS = range(1000, 1400)
+#: A fair limit, ordered keys, `charge_cost` within a run, and `pause_limit` for one key.
+TENANT_FEATURES = ("fair", "ordered", "charges", "paused keys")
+#: A stored schedule that sends the call once: set directly, in a transaction, or in one that must leave no trace.
+SCHEDULES = ("schedule", "staged schedule", "rolled-back schedule", "deleted schedule")
 #: The named rate of each task, and of the shared limit.
 TOKENS_PER_S = 10
 #: These seeds of every thousand have arguments and step values that are stored by reference.
@@ -73,6 +79,7 @@ class Send:
     duration_s: float = 0.1
     resumes: str = ""
     is_pickled: bool = False
+    priority: int = 0
 
 
 @dataclass(frozen=True)
@@ -196,7 +203,7 @@ def generate(seed: int) -> Scenario:
     for kind in faults:
         groups.insert(rng.randint(1, len(groups) - 1), [_fault(rng, kind)])
     groups.insert(rng.randint(len(groups) // 2, len(groups)), [Audit()])
-    return Scenario(
+    scenario = Scenario(
         seed,
         policies,
         features,
@@ -204,6 +211,37 @@ def generate(seed: int) -> Scenario:
         capacity=rng.choice((1, 1, 2)),
         starts_per_s=rng.choice((1, 2)),
         is_keyed=bool(set(policies) & set(MERGING)) or rng.random() < 0.6,
+    )
+    return _with_tenant_features(scenario, rng) if seed in SEEDS_WITH_TENANTS else scenario
+
+
+def _with_tenant_features(scenario: Scenario, rng: random.Random) -> Scenario:
+    added = [feature for feature in TENANT_FEATURES if rng.random() < 0.6]
+    kept = [policy for policy in scenario.policies if not ("ordered" in added and policy in MERGING)]
+    needed = [policy for name, policy in (("fair", "limit"), ("ordered", "concurrency")) if name in added]
+    behaviours = ["retries", "fails"] * ("ordered" in added) + ["pauses its key"] * ("paused keys" in added)
+    steps: list[Step] = []
+    for step in scenario.steps:
+        if isinstance(step, Send):
+            if step.form in ("plain", *SENDERS) and not step.tenant and rng.random() < 0.3:
+                step = replace(step, form=rng.choice(SCHEDULES), is_pickled=False)  # noqa: PLW2901
+            if behaviours and step.behaviour == "succeeds" and rng.random() < 0.5:
+                step = replace(step, behaviour=rng.choice(behaviours))  # noqa: PLW2901
+            if not scenario.has("batch"):  # Calls with different priorities are in different batches.
+                step = replace(step, priority=rng.choice((0, 0, 5, 9)))  # noqa: PLW2901
+        steps.append(step)
+    if "fair" in added:
+        for _ in range(rng.randint(0, 2)):
+            steps.insert(rng.randrange(len(steps)), Act("limit key", rng.randrange(3)))
+    if any(isinstance(step, Send) and step.form in SCHEDULES[1:] for step in steps):
+        added.append("outbox")
+    return replace(
+        scenario,
+        policies=tuple(dict.fromkeys([*kept, *needed])),
+        features=tuple(dict.fromkeys([*scenario.features, *added])),
+        steps=tuple(steps),
+        capacity=1 if "ordered" in added else scenario.capacity,
+        is_keyed=scenario.is_keyed or "fair" in added,
     )
 
 
@@ -225,6 +263,13 @@ def with_steps_and_fault_at(kind: str, hand_off: int) -> Scenario:
     fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
     sends = (Send(duration_s=2.5, resumes="sleeps"), Send(behaviour="retries", resumes="steps"))
     return Scenario(0, ("concurrency",), steps=(*fault, *sends))
+
+
+def with_order_and_fault_at(kind: str, hand_off: int) -> Scenario:
+    """Return a scenario in which an ordered key has a retry and a dead letter, with one fault at the given hand-off."""
+    fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
+    sends = (Send(behaviour="retries"), Send(behaviour="fails"), Send(key="b"), Send(priority=9))
+    return Scenario(hand_off, ("concurrency", "limit"), ("ordered", "fair"), (*fault, *sends))
 
 
 def with_late_dependent(policies: tuple[str, ...]) -> Scenario:
@@ -251,6 +296,9 @@ def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
         elif name.startswith("children/"):
             _, kind, hand_off = name.split("/")
             yield name, with_children_and_fault_at(kind, int(hand_off))
+        elif name.startswith("ordered/"):
+            _, kind, hand_off = name.split("/")
+            yield name, with_order_and_fault_at(kind, int(hand_off))
         elif name.startswith("steps/"):
             _, kind, hand_off = name.split("/")
             yield name, with_steps_and_fault_at(kind, int(hand_off))

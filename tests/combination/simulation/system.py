@@ -10,8 +10,9 @@ import pkgutil
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -35,6 +36,7 @@ from celeriac.control.actions import rescheduling, submitting
 from celeriac.control.policies import pausing
 from celeriac.control.storage import moving
 from celeriac.coordination import tables
+from celeriac.deadletters.ordering import held_keys_chore
 from celeriac.errors import CeleriacError
 from celeriac.executors import stopping
 from celeriac.flow import get_flow_control, rules
@@ -42,6 +44,8 @@ from celeriac.payloads.objects import FOLDER, Directory
 from celeriac.pending import TaskFilter
 from celeriac.plan import read_plan
 from celeriac.publish.outbox.table import outbox_table
+from celeriac.records import DeadLetterStore
+from celeriac.schedule.scheduler import StoredScheduler
 from celeriac.schedule.sending import SchedulePublisher
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.security.encryption import new_key
@@ -188,6 +192,10 @@ class Deployment:
         """A transaction in the broker's own database inserts straight into the queue."""
         return self.scenario.has("outbox", "rollback") and not self.is_all_postgres
 
+    @property
+    def shared_limit(self) -> str:
+        return "renamed" if "rename limit" in self.changes else "shared"
+
     def write_plan(self) -> Path:
         scenario = self.scenario
         lines = [
@@ -213,9 +221,9 @@ class Deployment:
             common.append("results = { ignore = true }")
         policies = () if "remove limits" in self.changes else scenario.policies
         if "limit" in policies:
-            name = "renamed" if "rename limit" in self.changes else "shared"
-            lines.append(f"[limits.{name}]\nconcurrency = {SHARED_CAPACITY}")
-            common.append(f'limit = "{name}"')
+            lines.append(f"[limits.{self.shared_limit}]\nconcurrency = {SHARED_CAPACITY}")
+            lines += ["fair = true"] if scenario.has("fair") else []
+            common.append(f'limit = "{self.shared_limit}"')
         if scenario.has_streams and policies:
             (lines if "limit" in policies else common).append(f'rates = {{ tokens = "{TOKENS_PER_S}/s" }}')
             if "batch" not in policies:
@@ -241,7 +249,9 @@ class Deployment:
             **{mode: f'unique = {{ on_conflict = "{mode}" }}' for mode in UNIQUE},
         }
         lines = [settings[name] for name in policies if name in settings]
-        if self.scenario.is_keyed and set(policies) - {"limit", "breaker"}:
+        if policies and self.scenario.has("ordered"):
+            lines.append("ordered = true")
+        if self.scenario.is_keyed and (set(policies) - {"limit", "breaker"} or self.scenario.has("fair")):
             lines.append('key = "call.key"')
         return lines
 
@@ -336,6 +346,37 @@ class Node:
             case "command":
                 return send_task(self.plan, self.app, call, unchecked=False)
         return self.app.AsyncResult(submitting.send_new_task(self.plan, self.app, call))
+
+    def schedule(self, form: str, name: str, task: str, args: list[Any]) -> None:
+        """Store a schedule that is due in a moment, in one of the ways of `SCHEDULES`."""
+        operator, at = celeriac.Operator(self.app), datetime.fromtimestamp(int(time.time()) + 2, UTC)
+        with nullcontext() if form == "schedule" else self.transaction(commit=form != "rolled-back schedule"):
+            operator.set_schedule(name, celeriac.Schedule(task=task, at=at, args=args))
+            if form == "deleted schedule":
+                operator.delete_schedule(name)
+
+    def run_beat(self, name: str, duration_s: float) -> str | None:
+        """Run a beat until it has sent a schedule, and return the task's id, or None after `duration_s`."""
+        give_up_at = time.time() + duration_s
+        with closing(StoredScheduler(self.app)) as beat:
+            while time.time() < give_up_at:
+                beat.tick()
+                for report in celeriac.Operator(self.app).schedules(search=name):
+                    if report.sent:
+                        return report.task_id
+                time.sleep(0.5)
+        return None
+
+    def limit_key(self, concurrency: int | None) -> None:
+        celeriac.Operator(self.app).set_limit(self.deployment.shared_limit, key="a", concurrency=concurrency)
+
+    def discard(self, letter_id: str) -> None:
+        celeriac.Operator(self.app).discard(letter_id)
+
+    def check_held_keys(self) -> None:
+        """Do what the recorder does every minute."""
+        with closing(DeadLetterStore(self.plan.state, self.plan.folder)) as records:
+            held_keys_chore(self.app, records).run()
 
     def wait_for(self, event: str, signature: Any) -> Any:
         return celeriac.wait_for(event, then=signature, timeout="1h")

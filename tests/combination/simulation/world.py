@@ -22,7 +22,7 @@ from servers import typical
 from simulation import properties
 from simulation.faults import INJECTOR, ArmedFault, Outage
 from simulation.history import Call, History, Observation, Run
-from simulation.scenario import PLAN_CHANGES, SENDERS, Act, Audit, Fault, Send, Wait
+from simulation.scenario import PLAN_CHANGES, SCHEDULES, SENDERS, Act, Audit, Fault, Send, Wait
 from simulation.scheduler import EPOCH, SCHEDULER, Process, start_thread
 from simulation.system import QUEUE, Deployment, Node, is_rejection
 
@@ -183,13 +183,16 @@ class World:
         for call, received in zip(calls, arguments, strict=True):
             if call.send.is_pickled and received["probe"] != _PROBE:
                 self.history.violations.append(f"altered: {call} received {received['probe']}.")
+        self._pause_key(task.policy, run)
         self._stream(run, "first")
         if calls[0].send.resumes:
             self._run_steps(run, arguments[0])
         else:
             time.sleep(max(call.send.duration_s for call in calls))
         self._stream(run, "last")
-        if self.history.scenario.has_streams:
+        if self._scenario.has_streams and self._scenario.has("charges"):
+            self._charge(run)
+        elif self._scenario.has_streams:
             celeriac.correct_cost(tokens=calls[0].tokens)
 
         behaviours = {call.send.behaviour for call in calls}
@@ -214,6 +217,26 @@ class World:
                     successor.set(**_AS_PICKLE)
                 return task.replace(successor.set(headers={"tenant": tenant}) if tenant else successor)
         return [call.number for call in calls]
+
+    def _pause_key(self, policy: celeriac.Policy, run: Run) -> None:
+        call = run.calls[0]
+        is_pausable = policy is not None and policy.key and (policy.limit or policy.rates)
+        if call.send.behaviour == "pauses its key" and is_pausable and len(call.runs) == 1:
+            deferral = celeriac.pause_limit(properties.KEY_PAUSE_S, per_key=True)
+            run.outcome, run.ended_at = "paused", SCHEDULER.now
+            self.history.log(f"{run} pauses its key")
+            raise deferral
+
+    def _charge(self, run: Run) -> None:
+        """Replace the charge with which the run has started, and then pay for one more call."""
+        try:
+            celeriac.charge_cost(tokens=run.calls[0].tokens)
+            run.charged_at.append(SCHEDULER.now)
+            celeriac.charge_cost(tokens=1)
+            run.charged_at.append(SCHEDULER.now)
+        except NotNow:
+            run.outcome, run.ended_at = "suspended", SCHEDULER.now
+            raise
 
     def _stream(self, run: Run, word: str) -> None:
         if self.history.scenario.has_streams:
@@ -300,6 +323,7 @@ class World:
             send.resumes or None,
             "pickled" if send.is_pickled else None,
             send.tenant,
+            f"priority {send.priority}" if send.priority else None,
             *(f"needs {each}" for each in call.needs),
         ]
         shown = ", ".join(each for each in details if each not in (None, "plain", "succeeds"))
@@ -317,6 +341,9 @@ class World:
             for each in calls:
                 each.status = status
             return
+        if send.form in SCHEDULES:
+            self._run_beat(call)
+            return
         for each, result in zip(calls, results, strict=True):
             each.status = "rejected" if send.form == "rollback" else "accepted"
             each.id, each.returned_at = result.id, SCHEDULER.now
@@ -324,6 +351,14 @@ class World:
             first = next(other for other in self.history.calls if other.id == each.id)
             if first is not each:
                 self.history.log(f"{each} has the id of {first}")
+
+    def _run_beat(self, call: Call) -> None:
+        name, is_stored = f"call-{call.number}.", call.send.form in SCHEDULES[:2]
+        duration_s = FINISH_WITHIN_S / 2 if is_stored else 4.0
+        task_id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
+        call.status, call.id, call.returned_at = "accepted" if task_id else "rejected", task_id, SCHEDULER.now
+        if bool(task_id) != is_stored:
+            self.history.violations.append(f"schedule: the {call.send.form} of {call} has sent {task_id}.")
 
     def _publish(self, node: Node, calls: list[Call]) -> list[Any]:
         send, task = calls[0].send, node.tasks[calls[0].send.task]
@@ -339,6 +374,7 @@ class World:
 
         def options() -> dict[str, Any]:
             headers = {"headers": {"tenant": send.tenant}} if send.tenant else {}
+            headers |= {"priority": send.priority} if send.priority else {}
             return headers | (_AS_PICKLE if send.is_pickled else {})
 
         signatures = [task.si(argument).set(**options()) for argument in arguments]
@@ -353,6 +389,9 @@ class World:
                 return [*result.parent.results, result]
             case "event":
                 return [node.wait_for(_EVENT, signatures[0])]
+            case form if form in SCHEDULES:
+                node.schedule(form, f"call-{calls[0].number}.", task.name, arguments)
+                return []
             case form if form in SENDERS:
                 return [node.send_as(form, task.name, arguments, f"occurrence-{calls[0].number}")]
         predecessors = [task.AsyncResult(call.id) for call in calls[0].needs]
@@ -401,6 +440,8 @@ class World:
                 self._replay()
             case "reschedule":
                 self._reschedule()
+            case "limit key" if "remove limits" not in self._deployment.changes:
+                self._operate(f"limit key a to {act.choice}", lambda node: node.limit_key(act.choice or None))
             case "move":
                 self._move()
             case change if change in (*PLAN_CHANGES, "add task"):
@@ -517,7 +558,19 @@ class World:
     # Checks
 
     def _observe(self) -> Observation:
-        return self._observer.observe([call.id for call in self.history.calls if call.id])
+        seen = self._observer.observe([call.id for call in self.history.calls if call.id])
+        seen.letters |= {task_id: reason for task_id, (_, reason) in self.history.discarded.items()}
+        return seen
+
+    def _resolve_dead_letters(self) -> None:
+        """Let the ordered keys continue. With an even seed, calls that can now succeed are replayed."""
+        for letter in self._observer.dead_letters():
+            if self._scenario.seed % 2 == 0 and letter.reason == "failed" and not self._is_repaired:
+                self._replay()
+                return
+            self.history.discarded[letter.task_id] = SCHEDULER.now, f"{letter.reason}: {letter.message}"
+            self._operate("discard a dead letter", lambda node, letter=letter: node.discard(letter.id))
+        self._observer.check_held_keys()
 
     def _audit(self) -> None:
         if self.history.faults:
@@ -546,6 +599,8 @@ class World:
             self._wait(interval_s)
             if SCHEDULER.now - self.history.last_event_at < 1.0 and SCHEDULER.now < deadline:
                 continue
+            if self._scenario.has("ordered"):
+                self._resolve_dead_letters()
             unfinished = properties.check_finished(self.history, self._observe())
             if not unfinished or SCHEDULER.now >= deadline:
                 break
