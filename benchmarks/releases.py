@@ -1,6 +1,8 @@
-"""The CPU time of a plain task in this release, compared with another one.
+"""The CPU time of a task in this release, compared with another one.
 
-PYTHONPATH=. python -m benchmarks.releases OTHER_PYTHON [ROUNDS]
+PYTHONPATH=. python -m benchmarks.releases OTHER [ROUNDS] [--limit]
+
+OTHER is the other release's Python, or its `src` directory. With --limit, the task has a concurrency limit.
 
 Each release has a sender and a worker on one Redis server. They take turns, so that changes in the machine's speed
 affect both. In each turn the sender fills the queue, and then the worker drains it.
@@ -8,6 +10,7 @@ affect both. In each turn the sender fills the queue, and then the worker drains
 
 from __future__ import annotations
 
+import argparse
 import os
 import socket
 import statistics
@@ -40,6 +43,14 @@ executor = "{executor}"
 concurrency = 1
 prefetch = {prefetch}
 
+"""
+#: The gate is under the same limit, so that it ends the turn.
+_LIMIT = """\
+[limits.shared]
+concurrency = 8
+
+[tasks."bench.*"]
+limit = "shared"
 """
 _TASKS = """\
 import socket
@@ -82,22 +93,28 @@ class TaskCost(NamedTuple):
 class ReleaseUnderTest:
     """The sender and the worker of one release."""
 
-    def __init__(self, stack: ExitStack, python: str, broker: str, executor: str, server_pid: int) -> None:
+    def __init__(
+        self, stack: ExitStack, release: str, broker: str, executor: str, server_pid: int, policies: str
+    ) -> None:
         prefetch, self._count = _EXECUTORS[executor]
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         plan = _PLAN.format(broker=broker, executor=executor, prefetch=prefetch)
-        (directory / "celeriac.toml").write_text(plan)
+        (directory / "celeriac.toml").write_text(plan + policies)
         (directory / "bench_tasks.py").write_text(_TASKS)
         self._gate = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
         self._gate.settimeout(_TIMEOUT_S)
+        python, environ = release, {**os.environ, "CELERY_LOGLEVEL": "WARNING"}
+        if Path(release).is_dir():
+            python, environ["PYTHONPATH"] = sys.executable, str(Path(release).resolve())
         worker = [python, "-m", "celeriac", "worker", "main"]
-        environ = {**os.environ, "CELERY_LOGLEVEL": "WARNING"}
         self._worker = stack.enter_context(subprocess.Popen(worker, cwd=directory, env=environ))
         stack.callback(self._worker.terminate)
         self._server_pid = server_pid
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
         self._sender = stack.enter_context(
-            subprocess.Popen([python, "-c", _SENDER], cwd=directory, text=True, bufsize=1, **pipes)
+            subprocess.Popen(
+                [python, "-c", _SENDER], cwd=directory, env=environ, text=True, bufsize=1, **pipes
+            )
         )
 
     def take_turn(self) -> TaskCost:
@@ -126,14 +143,18 @@ def _cpu_s(processes: list[psutil.Process]) -> float:
     return sum(sum(process.cpu_times()[:2]) for process in processes)
 
 
-def compare_release_costs(other_python: str, executor: str, rounds: int) -> str:
+def compare_release_costs(other_release: str, executor: str, rounds: int, policies: str = "") -> str:
     """Return the median costs of both releases, and the median of each round's ratio."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         server = stack.enter_context(running_redis(directory))
         (server_process,) = psutil.Process().children()
-        ours = ReleaseUnderTest(stack, sys.executable, server.database(1), executor, server_process.pid)
-        other = ReleaseUnderTest(stack, other_python, server.database(2), executor, server_process.pid)
+        ours = ReleaseUnderTest(
+            stack, sys.executable, server.database(1), executor, server_process.pid, policies
+        )
+        other = ReleaseUnderTest(
+            stack, other_release, server.database(2), executor, server_process.pid, policies
+        )
         costs: dict[ReleaseUnderTest, list[TaskCost]] = {ours: [], other: []}
         for number in range(rounds + 1):
             for release in (ours, other) if number % 2 else (other, ours):
@@ -150,8 +171,10 @@ def compare_release_costs(other_python: str, executor: str, rounds: int) -> str:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("other")
+    parser.add_argument("rounds", type=int, nargs="?", default=ROUNDS)
+    parser.add_argument("--limit", action="store_const", const=_LIMIT, default="")
+    arguments = parser.parse_args()
     for name in _EXECUTORS:
-        print(
-            compare_release_costs(sys.argv[1], name, int(sys.argv[2]) if len(sys.argv) > 2 else ROUNDS),
-            flush=True,
-        )
+        print(compare_release_costs(arguments.other, name, arguments.rounds, arguments.limit), flush=True)
