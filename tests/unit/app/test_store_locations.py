@@ -96,6 +96,16 @@ def test_store_that_has_left_the_plan_is_remembered_by_other_hosts(deploy, redis
     assert contents(deploy(coordination=redis_server.database(6)).plan) == []
 
 
+def test_target_of_a_move_is_remembered_before_any_process_has_used_it(deploy, redis_server):
+    first = deploy(coordination=redis_server.database(5))
+    record_stores(first.plan)
+    Operator(first.app).set_schedule("daily", DAILY)
+    second = deploy(coordination=redis_server.database(6))
+    move_coordination(second.plan, None, lambda: second.app)
+
+    assert contents(deploy(coordination=redis_server.database(7)).plan) == [("1 stored schedule",)]
+
+
 def test_another_url_of_the_same_store_is_no_change(deploy, redis_server):
     old = deploy()
     record_stores(old.plan)

@@ -168,6 +168,8 @@ def move_coordination(
                 )
                 entry.outcome = _describe_move(queues.total(), len(schedules))
             locations.set_status(store.url, "empty")
+            # No process may have started with this store yet.
+            locations.set_status(plan.coordination, "used")
         elif source:
             raise CommandError(
                 "UP-131", "there is no coordination store here.", at=redacted(source), fix="correct --from"

@@ -28,10 +28,6 @@ from celeriac.units import format_count, format_elapsed_seconds, format_local_ti
 _REFUSED_CALL = re.compile(
     r"[\w.<>]*?(?P<function>\w+)\(\) (missing \d+ required|takes |got (an unexpected|multiple|some positional))[^\n]*"
 )
-_STORE_IMPACTS = {
-    **dict.fromkeys(("PLAN-360", "PLAN-361"), "Schedules and tasks in the old store do not run."),
-    "PLAN-362": "That role can read the data of tasks.",
-}
 
 
 @rule(code="DOC-001", name="plan", level="trouble", reads=("former_stores", "exposed_tables"))
@@ -41,24 +37,31 @@ def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
     Processes may refuse to start, or behave differently than intended. These are the findings of `celeriac check`, with
     their own codes. An error is trouble, and a warning is advice.
     """
-    problems = [problem for problem in snapshot.problems if isinstance(problem, PlanError)]
+    findings = [_describe_problem(each) for each in snapshot.problems if isinstance(each, PlanError)]
     try:
-        problems += [store.as_error() for store in snapshot.former_stores.result()]
-        problems += snapshot.exposed_tables.result()
+        for store in snapshot.former_stores.result():
+            findings.append(
+                _describe_problem(store.as_error(), "Schedules and tasks in the old store do not run.")
+            )
+        for problem in snapshot.exposed_tables.result():
+            findings.append(_describe_problem(problem, "That role can read the data of tasks."))
     except ReadingUnavailable:
-        if not problems:  # A slow store must not hide the other problems.
+        if not findings:  # A slow store must not hide the other problems.
             raise
-    for problem in problems:
-        yield Finding(
-            code=problem.code,
-            at=problem.at or "the plan",
-            title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
-            impact=_STORE_IMPACTS.get(problem.code, ""),
-            message=problem.message,
-            fix=problem.fix or "correct the plan at this location",
-            facts={"known": ", ".join(problem.known)} if problem.known else {},
-            level="trouble" if problem.severity == "error" else "advice",
-        )
+    yield from findings
+
+
+def _describe_problem(problem: PlanError, impact: str = "") -> Finding:
+    return Finding(
+        code=problem.code,
+        at=problem.at or "the plan",
+        title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
+        impact=impact,
+        message=problem.message,
+        fix=problem.fix or "correct the plan at this location",
+        facts={"known": ", ".join(problem.known)} if problem.known else {},
+        level="trouble" if problem.severity == "error" else "advice",
+    )
 
 
 @rule(code="DOC-002", name="app-import", level="trouble")
