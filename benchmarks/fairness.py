@@ -91,7 +91,8 @@ def measure_waits(directory: Path, url: str, create_app: str, backlog: int) -> t
         try:
             take_wait("large")
             started = time.perf_counter()
-            send([f"small-{number}" for number in range(SMALL_CUSTOMERS)])
+            # The first call pays for the connection of the sender.
+            send(["large", *(f"small-{number}" for number in range(SMALL_CUSTOMERS))])
             waits = [take_wait("small") for _ in range(SMALL_CUSTOMERS)]
             return waits, log.llen("large") / (time.perf_counter() - started)
         finally:
