@@ -15,7 +15,7 @@ from celery import current_task, states
 from celery.app.task import Context
 from celery.exceptions import BackendGetMetaError, BackendStoreError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
-from kombu.utils.encoding import bytes_to_str, str_to_bytes
+from kombu.utils.encoding import bytes_to_str, safe_repr, str_to_bytes
 
 from celeriac.backends.buffer import BUFFER, PendingResultWrite, write_batch
 from celeriac.backends.observers import OutcomeObservers
@@ -36,7 +36,7 @@ from celeriac.message import wire
 from celeriac.message.received import received_headers
 from celeriac.payloads import Note, payload_store_of
 from celeriac.payloads.results import reading_summaries, resolve_result, store_result
-from celeriac.redaction import shortened
+from celeriac.redaction import MAX_TEXT_CHARS, shortened
 from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
 from celeriac.system.pool_process import SLOT
 
@@ -402,12 +402,10 @@ class ResultBackend(Backend):
     # Encoding and storage.
 
     def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
-        """Prepare an exception for storage, and shorten its very long texts. A pickled one stays whole."""
+        """Prepare an exception for storage, and shorten its very long arguments. A pickled one stays whole."""
         prepared = super().prepare_exception(exc, serializer)
         if isinstance(prepared, dict):
-            prepared["exc_message"] = tuple(
-                shortened(part) if isinstance(part, str) else part for part in prepared["exc_message"]
-            )
+            prepared["exc_message"] = tuple(map(_shortened_argument, prepared["exc_message"]))
         return prepared
 
     def _store_result_for_each_batched_call(
@@ -535,6 +533,12 @@ def observing_timeout(steps: Generator[T], timeout_s: float | None) -> Iterator[
                 except StopIteration:
                     return
             yield step
+
+
+def _shortened_argument(value: object) -> object:
+    """Return an exception's argument unchanged, or as shortened text if it is very long."""
+    text = value if isinstance(value, str) else safe_repr(value)
+    return value if len(text) <= MAX_TEXT_CHARS else shortened(text)
 
 
 def _to_seconds(span: timedelta | float | None) -> float | None:

@@ -37,3 +37,10 @@ def test_huge_exception_keeps_its_class_its_ends_and_its_other_arguments(backend
     for kept in (stored["result"].args[0], stored["traceback"]):
         assert re.search(r"start x+ … \(cut\) … x+ end$", kept)
         assert len(kept) <= 256 * 1024
+
+
+@pytest.mark.parametrize("make", [bytes, lambda size: {"body": "x" * size}, lambda size: ["x"] * size])
+def test_huge_exception_argument_of_any_type_is_shortened(backend, make):
+    assert len(backend.encode(backend.prepare_exception(ValueError(make(300_000))))) < 400_000
+    assert backend.prepare_exception(ValueError(make(3)))["exc_message"] == (make(3),)
+    assert "(cut)" in backend.prepare_exception(ValueError(make(300_000)))["exc_message"][0]
