@@ -47,6 +47,8 @@ _HEADER_ROWS_MAX = 20
 _VALUE = re.compile(r"[\W_]*\d[\W\d_]*|\S+@\S+|(\w+:/)?/\S+|(?=.*\d)[0-9a-fA-F-]{8,}")
 #: Excel's two formats are a ZIP archive and a compound file.
 _WORKBOOK_MARKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+#: The line that SQL clients and Markdown draw below a header.
+_RULER = re.compile(r"[+|:\s]*-{3}[-+|:\s]*")
 _SHOWN_CHARS = 60
 
 T = TypeVar("T")
@@ -381,6 +383,8 @@ class CallFile:
                 self.note(f"line {row.line} is above the header, and is ignored")
             elif row.line > header.line and is_repeat:
                 self.note(f"line {row.line} repeats the header, and is ignored")
+            elif row.line == header.line + 1 and _RULER.fullmatch(row.text):
+                self.note(f"line {row.line} underlines the header, and is ignored")
             elif row.line > header.line:
                 yield row
 

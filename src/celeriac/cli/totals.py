@@ -9,7 +9,8 @@ from decimal import Decimal
 from celeriac.cli import notations
 
 _LABEL = re.compile(
-    r"((grand |sub-?)?(totals?|totale|totaal)|sum|suma|somme|(gesamt|zwischen)?summe|gesamt|итого|合计|合計)[\W\d]*",
+    r"((grand |sub-?)?(totals?|totale|totaal)|sum|suma|somme|(zwischen)?summe|gesamt\w*|итого|合计|合計)"
+    r"( \(.*\))?[\W\d]*|\(\d+ rows?( affected)?\)",
     re.IGNORECASE,
 )
 

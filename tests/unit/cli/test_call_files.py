@@ -232,6 +232,8 @@ def test_delimiter_can_be_made_clear_without_a_header(content, decimal, zip_code
         ("Orders, May\nname;amount\nAda;12\nBen;13\n", "--header or --no-header"),
         ("Orders;May\nname;amount\nAda;12\nBen;13\n", "a row of units"),
         ("name,weight\n,kg\nAda,12\n", "a row of units"),
+        ("name,amount\nAda,1\nBen,2\nTotal (2 customers),3\n", "--no-totals"),
+        ("name;amount\nAda;1\nBen;2\nGesamtergebnis;3\n", "--no-totals"),
         ("name,amount\nAda,12\nBen,13\nTOTAL:,25\n", "--no-totals"),
         ("name,city,amount\nAda,Rome,12\nSubtotal,,12\nBen,Oslo,13\n", "--no-totals"),
         ("name;city;amount\nAda;Rome;1.200,5\nBen;Oslo;1\nYhteensä;;1.201,50\n", "--no-totals"),
@@ -257,6 +259,13 @@ def test_table_for_any_columns_is_refused_if_its_layout_is_unclear(content, said
 def test_table_for_any_columns_keeps_every_row(content, options, last):
     calls = read(content, function=by_object, target="user", **options)
     assert (len(calls), calls[-1]) == (content.removeprefix("sep=;\n").count("\n") - 1, {"user": last})
+
+
+def test_decorations_of_a_sql_client_are_not_calls():
+    listing = " user\n------\n ann@example.org\n"
+    assert read(listing, function=by_name) == [{"user": "ann@example.org"}]
+    with pytest.raises(CommandError, match="--no-totals"):
+        read(f"{listing}(1 row)\n", function=by_name)
 
 
 def test_only_quoted_cells_keep_their_spaces():
