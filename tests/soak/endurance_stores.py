@@ -131,7 +131,7 @@ class Stores:
         now = time.time()
         for db, columns in self._databases():
             for table, column, type_ in columns:
-                if column in ("expires", "expires_at"):
+                if column in ("expires", "expires_at", "lapses_at"):
                     form = "to_timestamp({})" if type_.startswith("timestamp") else "{}"
                     soon, late = form.format(now + to_s), form.format(now + up_to_s)
                     db.execute(
