@@ -67,7 +67,13 @@ def counted_store(request, tmp_path, monkeypatch):
             db = stack.enter_context(psycopg.connect(url, autocommit=True))
             db.execute("CREATE EXTENSION pg_stat_statements")
             pages = "SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements WHERE query ~ 'celeriac_'"
-            yield url, lambda: db.execute(pages).fetchone()[0], 4
+
+            def count_pages() -> int:
+                # Until autovacuum has done this, a release sorts the whole line, whatever its keys.
+                db.execute("ANALYZE")
+                return db.execute(pages).fetchone()[0]
+
+            yield url, count_pages, 4
 
 
 def test_the_work_does_not_depend_on_the_number_of_keys(counted_store):
