@@ -44,7 +44,7 @@ SEEDS = {
     "postgres": range(74, 77),
     "postgres-broker": range(6, 12),
 }
-TENANT_SEEDS = (1072, 1142)
+TENANT_SEEDS = (1003, 1072, 1142)
 SOAK_SEEDS = range(1000, 1000 + int(os.environ.get("CELERIAC_SOAK_SEEDS", "1000")))
 _HISTORY_LINES = 80
 

@@ -242,6 +242,10 @@ class LeasingTransport(EventLoopTransport):
             delivered = channel.deliver_available_messages()
             # Messages for slots leave no work for another iteration of the loop.
             count += delivered if channel.demand is None else 0
+        for channel in self.channels:
+            # If all its queues are paused, it has no fetch that could carry them.
+            if channel not in channels and channel.existing_qos is not None:
+                channel.flush_buffered_acks()
         return count
 
     def _request_immediate_iteration(self) -> None:

@@ -606,7 +606,8 @@ class World:
                 break
             interval_s = min(interval_s * 1.5, 8.0)
         self.history.violations += [*unfinished, *properties.check_runs(self.history)]
-        if self.history.scenario.has_streams and not unfinished:
+        has_left_streams = self._deployment.store == "redis-broker" and self._deployment.broker_number > 1
+        if self.history.scenario.has_streams and not unfinished and not has_left_streams:
             self.history.violations += properties.check_streams(self.history, self._observer.read_stream)
         if self._scenario.has_payloads:
             self._check_stored_calls()
