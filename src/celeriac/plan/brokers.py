@@ -58,10 +58,10 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         leases: A consumer holds its messages under one lease, which it renews.
         settles_for_slots: The parent of the `processes` executor can acknowledge for its slots.
         returns_at_once: A dead worker's messages are redelivered without waiting for a visibility timeout.
-        max_in_hand: How long a message may stay unacknowledged by default.
-        max_in_hand_setting: The broker setting that changes `max_in_hand`, and the transport option that states it.
-        max_in_hand_until: The first server version on which workers change `max_in_hand` themselves.
-        max_in_hand_ceiling: How long a message may stay unacknowledged with any settings.
+        ack_timeout: How long a message may stay unacknowledged by default.
+        ack_timeout_setting: The broker setting that changes `ack_timeout`, and the transport option that states it.
+        ack_timeout_until: The first server version on which workers change `ack_timeout` themselves.
+        ack_timeout_ceiling: How long a message may stay unacknowledged with any settings.
         max_delay: The longest delay that one message can safely have. A longer sleep is split into stages.
         stored_queue_name: Returns the name under which it stores a queue.
         max_queue_name_chars: The greatest length of such a name, if a valid plan can exceed it.
@@ -104,10 +104,10 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     leases: bool = False
     settles_for_slots: bool = False
     returns_at_once: bool = True
-    max_in_hand: timedelta | None = None
-    max_in_hand_setting: str = ""
-    max_in_hand_until: str = ""
-    max_in_hand_ceiling: timedelta | None = None
+    ack_timeout: timedelta | None = None
+    ack_timeout_setting: str = ""
+    ack_timeout_until: str = ""
+    ack_timeout_ceiling: timedelta | None = None
     max_delay: timedelta | None = None
     stored_queue_name: Callable[[str], str] = str
     max_queue_name_chars: int | None = None
@@ -210,9 +210,9 @@ RABBITMQ = BrokerCapabilities(
     hands_out=True,
     settles_for_slots=True,
     # Since RabbitMQ 3.8.17.
-    max_in_hand=timedelta(minutes=30),
-    max_in_hand_setting="consumer_timeout",
-    max_in_hand_until="4.3",
+    ack_timeout=timedelta(minutes=30),
+    ack_timeout_setting="consumer_timeout",
+    ack_timeout_until="4.3",
     max_size_bytes=16 * 1024 * 1024,
     timeouts=("connect_timeout", "read_timeout", "write_timeout"),
     scaler="rabbitmq",
@@ -226,7 +226,7 @@ SQS = BrokerCapabilities(
     purges_slowly=True,
     settles_for_slots=True,
     expires_queues=False,
-    max_in_hand_ceiling=timedelta(hours=12),
+    ack_timeout_ceiling=timedelta(hours=12),
     # A queue keeps messages for 14 days at most, and for 4 unless Celeriac has created it.
     max_delay=timedelta(days=3),
     stored_queue_name=_sqs_queue_name,

@@ -191,9 +191,9 @@ def _warn_of_short_grace_period(
 def _warn_of_time_limits_above_broker_ack_timeout(plan: Plan, report: ProblemReport) -> None:
     """Warn about time limits that exceed the broker's acknowledgement timeout."""
     limits = [
-        (broker.max_in_hand, broker)
+        (broker.ack_timeout, broker)
         for broker in map(capabilities_of, plan.broker_urls)
-        if broker.max_in_hand is not None
+        if broker.ack_timeout is not None
     ]
     if not limits:
         return
@@ -201,7 +201,7 @@ def _warn_of_time_limits_above_broker_ack_timeout(plan: Plan, report: ProblemRep
     limit, broker = min(limits, key=lambda item: item[0])
     options = plan.celery.get("broker_transport_options")
     stated = (
-        time_limit_from_setting(options.get(broker.max_in_hand_setting))
+        time_limit_from_setting(options.get(broker.ack_timeout_setting))
         if isinstance(options, dict)
         else None
     )
@@ -212,10 +212,10 @@ def _warn_of_time_limits_above_broker_ack_timeout(plan: Plan, report: ProblemRep
                 path,
                 "PLAN-046",
                 f"{description} {format_duration(time_limit)}, "
-                f"but {broker.name} before {broker.max_in_hand_until} redelivers unacknowledged messages after "
+                f"but {broker.name} before {broker.ack_timeout_until} redelivers unacknowledged messages after "
                 f"{format_duration(limit)}, so the task would run twice.",
                 fix=f"use a time limit below {format_duration(limit)}, or upgrade the server or raise its "
-                f"{broker.max_in_hand_setting}, and state that in seconds in broker_transport_options",
+                f"{broker.ack_timeout_setting}, and state that in seconds in broker_transport_options",
                 severity="warning",
                 needs=[("broker",)],
             )
@@ -297,7 +297,7 @@ def _check_stored_queue_names(plan: Plan, report: ProblemReport, broker: BrokerC
 
 
 def _warn_of_time_limits_above_ceiling(plan: Plan, report: ProblemReport, broker: BrokerCapabilities) -> None:
-    if (ceiling := broker.max_in_hand_ceiling) is None:
+    if (ceiling := broker.ack_timeout_ceiling) is None:
         return
     for name, pool in plan.pools.items():
         if pool.time_limit is not None and pool.time_limit > ceiling:

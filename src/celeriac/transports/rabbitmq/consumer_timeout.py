@@ -37,7 +37,7 @@ def stated_timeout_s(transport_options: Mapping[str, Any]) -> float | None:
     Raises:
         BrokerError: If it is not a positive number.
     """
-    return seconds_option(transport_options, RABBITMQ.max_in_hand_setting)
+    return seconds_option(transport_options, RABBITMQ.ack_timeout_setting)
 
 
 def timeout_ms(hold_s: float, stated_s: float | None, queue_arguments: Mapping[str, Any]) -> int:
@@ -65,12 +65,12 @@ def warn_if_too_short(
     with_policies: Collection[QueueWithPolicies],
 ) -> None:
     """Warn if a server that has no timeout for each consumer may redeliver a task that a worker is holding."""
-    assert RABBITMQ.max_in_hand is not None
+    assert RABBITMQ.ack_timeout is not None
     own_s = {queue.name: _own_timeout_s(queue) for queue in with_policies}
     too_short: dict[float, list[str]] = {}
     for queue in queues:
         known_s = own_s.get(queue) or stated_s
-        timeout_s = known_s or RABBITMQ.max_in_hand.total_seconds()
+        timeout_s = known_s or RABBITMQ.ack_timeout.total_seconds()
         # No timeout is long enough for tasks without a limit, so any that an operator has chosen is accepted.
         if timeout_s <= hold_s and not (known_s and math.isinf(hold_s)):
             too_short.setdefault(timeout_s, []).append(queue)
