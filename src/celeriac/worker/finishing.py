@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from logging import Logger
 from typing import TYPE_CHECKING, Protocol
@@ -323,7 +323,9 @@ def _with_ordered_key(holder: Holder) -> TaskMessage:
     task = holder.app.tasks.get(message.name)
     if message.key is None and task is not None and policy_of(task).ordered and (context := holder.context):
         message = message.copy()
-        message.key = key_from_task_arguments(task, context.args, context.kwargs)
+        # A call whose key cannot be computed has failed for that reason, and holds no permit.
+        with suppress(Exception):
+            message.key = key_from_task_arguments(task, context.args, context.kwargs)
     return message
 
 

@@ -42,7 +42,7 @@ def no_run_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(finishing, "run_log_of", Mock())
 
 
-def steps_of(outcome: Outcome, *, refusals: int = 0) -> list[str]:
+def steps_of(outcome: Outcome, *, refusals: int = 0, task: object = None) -> list[str]:
     def publish(*_: object, **__: object) -> None:
         if steps.count("refused") < refusals:
             steps.append("refused")
@@ -56,7 +56,9 @@ def steps_of(outcome: Outcome, *, refusals: int = 0) -> list[str]:
     )
     flow.release_dependents_of_succeeded_task = lambda message: steps.append("dependents")
     holder = Mock(
-        app=SimpleNamespace(celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow)),
+        app=SimpleNamespace(
+            celeriac=Runtime(Plan(), Mock(publish_dead_letter=publish), flow), tasks={"a": task}
+        ),
         message=SimpleNamespace(
             acknowledged=False,
             channel=None,
@@ -83,13 +85,19 @@ def steps_of(outcome: Outcome, *, refusals: int = 0) -> list[str]:
         (Merged("2"), ["store", "ack"]),
         (Revoked(), ["store", "release revoked", "ack"]),
         (Revoked(is_expired=True), ["store", "release expired", "ack"]),
-        (Failed("failed"), ["store", "dead letter", "release failed", "ack"]),
+        (Failed("failed"), ["store", "dead letter", "release dead", "ack"]),
         (Failed("failed", is_dead_letter=False), ["store", "release failed", "ack"]),
         (Crashed(), ["store", "requeue"]),
     ],
 )
 def test_each_outcome_is_finished_in_order(outcome: Outcome, steps: list[str]) -> None:
     assert steps_of(outcome) == steps
+
+
+def test_an_ordered_task_whose_key_is_not_an_argument_is_still_finished() -> None:
+    policy = Policy(concurrency=1, ordered=True, key="misspelt")
+    task = SimpleNamespace(name="a", policy=policy, run=lambda account: None)
+    assert steps_of(Failed("failed"), task=task) == ["store", "dead letter", "release dead", "ack"]
 
 
 @pytest.mark.parametrize(
@@ -108,7 +116,7 @@ def test_a_message_without_a_request_is_settled_only_once(outcome: Outcome, call
 @pytest.mark.slow
 def test_a_task_whose_dead_letter_is_refused_keeps_its_claim_and_its_message_until_it_is_accepted() -> None:
     steps = steps_of(Failed("failed"), refusals=2)
-    eventually(lambda: steps == ["store", "refused", "refused", "dead letter", "release failed", "ack"])
+    eventually(lambda: steps == ["store", "refused", "refused", "dead letter", "release dead", "ack"])
 
 
 @pytest.mark.parametrize(
