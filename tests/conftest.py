@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import time_machine
 from hypothesis import HealthCheck, settings
 
 from celeriac import events
@@ -42,7 +43,8 @@ settings.load_profile("untimed")
 
 #: These take long to start, and the integration tests start them anyway.
 SLOW_SERVERS = ("rabbitmq", "sqs", "cluster")
-
+#: The time of `stopped_wall_clock`, 12:20:35 UTC. It is not on the border of any interval of the records.
+STOPPED_AT = 1_768_479_635.0
 
 #: The tests that `make applications` runs on another version of Celery, as prefixes of their paths.
 APPLICATION_TESTS = (
@@ -251,6 +253,13 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
     run_on_virtual_time(lambda: pyfuncitem.obj(**arguments))
     return True
+
+
+@pytest.fixture
+def stopped_wall_clock() -> Iterator[None]:
+    """Stop this process's wall clock, so that recorded activity falls into the same intervals in every run."""
+    with time_machine.travel(STOPPED_AT, tick=False):
+        yield
 
 
 @pytest.fixture

@@ -77,6 +77,7 @@ def test_interval_of_a_chart_lists_only_the_runs_that_failed_in_it(tmp_path, sto
             assert [runs.search(each).count for each in filters] == [1, 0, 1]
 
 
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
     client, now = console(records=Records()), time.time()
     record(
@@ -89,6 +90,7 @@ def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     client = console(records=Records())
     record(client.plan, *outage())

@@ -51,6 +51,7 @@ def advised_slots(shop):
     return advice.concurrency * advice.replicas
 
 
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_oversized_pool_shrinks_to_its_steady_load(system, monkeypatch):
     monkeypatch.setattr("celeriac.history.sizing.cpu_count", lambda: 1)
     shop = shop_with(system, 50)
@@ -60,6 +61,7 @@ def test_oversized_pool_shrinks_to_its_steady_load(system, monkeypatch):
 
 
 @pytest.mark.parametrize(("policy", "slots"), [(Policy(), 33), (Policy(rate="12/m"), 2)])
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_past_burst_enlarges_the_pool_unless_a_limit_held_it_back(system, policy, slots):
     shop = shop_with(system, 2, tasks={"shop.call": policy})
     record(shop, [(0, at) for at in range(0, 500, 5)], run_s=4.0)
@@ -68,6 +70,7 @@ def test_past_burst_enlarges_the_pool_unless_a_limit_held_it_back(system, policy
 
 
 @pytest.mark.parametrize(("state", "count"), [("revoked", 2), ("succeeded", 1)])
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_cancelled_hangs_and_one_long_run_do_not_enlarge_the_pool(system, state, count):
     shop = shop_with(system, 2)
     record(shop, [(at, at) for at in range(100)], run_s=0.01)
@@ -82,6 +85,7 @@ def test_cancelled_hangs_and_one_long_run_do_not_enlarge_the_pool(system, state,
     assert advised_slots(shop) == 2
 
 
+@pytest.mark.usefixtures("stopped_wall_clock")
 def test_waiting_tasks_count_before_any_of_them_has_run(system):
     shop = shop_with(system, 2)
     record(shop, [(at, at) for at in range(0, 3600, 100)], run_s=30.0)

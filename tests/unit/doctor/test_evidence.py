@@ -31,6 +31,8 @@ from celeriac.records import AuditEntry, AuditLog, Description, EventDetail, Run
 from celeriac.records.activity import Activity, ActivityRow
 from servers.console import keep, letter, record
 
+pytestmark = pytest.mark.usefixtures("stopped_wall_clock")
+
 STACK = '  File "/app/shop.py", line 7, in bill\n    charge()\n  File "/x/site-packages/{}", line 1, in get\n'
 
 
