@@ -164,7 +164,7 @@ def test_one_key_gets_another_limit_until_it_is_reset(open_ledger, name):
     ledger.send("a1 a2 a3 b1")
     assert ledger.queued() == 2
     next_step = describe_blocked_task(ledger.operator.find(ledger.ids["a2"]).task)[2]
-    assert next_step.replace("'", "").endswith(f"limits {name} --key a --concurrency N")
+    assert next_step.text.replace("'", "").endswith(f"limits {name} --key a --concurrency N")
     with patch("celeriac.control.policies.limits.READ_EVERY_S", 0):
         ledger.operator.set_limit(name, key="a")
     ledger.flow.steering.refresh()
@@ -291,7 +291,7 @@ def test_why_and_doctor_name_the_dead_letter(stopped):
     letter = stopped.letter()
     _, sentence, next_step = describe_blocked_task(stopped.operator.find(stopped.ids["a3"]).task)
     assert f"{stopped.ids['a1']} is replayed or discarded. That call is dead letter {letter}" in sentence
-    assert f"celeriac dead discard {letter}" in next_step
+    assert f"celeriac dead discard {letter}" in next_step.text
     with patch("celeriac.doctor.rules.waiting._LONG_BLOCKED_S", 0):
         [finding] = check_limit_backlog.judge(SystemSnapshot(stopped.plan, lambda: stopped.app))
     assert (finding.title, finding.affected) == ("shop.work is waiting for an earlier call's dead letter", 2)

@@ -153,6 +153,12 @@ def test_a_next_step_is_a_button_where_one_exists(console):
     assert "/queues/default/resume" in page and "celeriac resume" not in page
 
 
+def test_the_button_leads_to_a_letter_whose_id_needs_quoting_in_a_shell(console):
+    client = console()
+    keep(client.plan, letter(1, id="it's", group_id="import"))
+    assert 'class="button" href="/tasks/it%27s"' in client.get("/tasks/import").text
+
+
 def test_a_search_for_failed_tasks_offers_to_replay_the_dead_ones(console):
     client = console(records=Records())
     record(client.plan, run("task-0001", "running"), run("task-0002", "running"))

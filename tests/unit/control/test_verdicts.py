@@ -110,7 +110,7 @@ def test_blocked_task_names_its_reason(details, words, command):
     verdict, sentence, next_step = describe_blocked_task(pending("blocked", **details))
     assert verdict == "waiting"
     assert words in sentence
-    assert command in (next_step or "")
+    assert command in (next_step.text if next_step else "")
 
 
 def test_readers_that_leave_no_trace_are_not_called_missing():
@@ -144,7 +144,8 @@ def test_why_a_task_is_dead(died, words):
     verdict, sentence, next_step = describe_dead_task(died)
     assert verdict == "dead"
     assert words in sentence
-    assert "celeriac dead replay L1" in next_step
+    assert "celeriac dead replay L1" in next_step.text
+    assert (next_step.shows, next_step.id) == ("letter", "L1")
 
 
 def test_a_discarded_letter_is_not_offered_for_replay():

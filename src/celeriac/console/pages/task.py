@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from collections.abc import Callable
 from typing import TypeVar
@@ -39,6 +38,7 @@ from celeriac.control.explaining.progress import LiveTaskInfo, Progress, inspect
 from celeriac.control.explaining.repeats import UNPLANNED, explain_repeats
 from celeriac.control.explaining.results import BackendResult, read_backend_result
 from celeriac.control.explaining.tracebacks import Frame, parse_traceback_frames
+from celeriac.control.explaining.verdict import Command
 from celeriac.control.explaining.why import explain
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.approvals import Approval, describe_approval
@@ -73,8 +73,6 @@ _QUESTION = {
     "event": "If given, nothing happens unless the task is waiting for an event of this name.",
     "since": "If given, nothing happens unless a `receive` is still the wait that began at this time.",
 }
-#: A next step that only shows another task or dead letter.
-_SHOW_COMMAND = re.compile(r"celeriac (?:why|dead show) (?!--)(?:'([^']+)'|([^\s,]+))")
 
 
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
@@ -321,15 +319,17 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
 def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView) -> dict[str, object]:
     """Return the template variables for what can be done with a task."""
     state, pending = task_data.state, task_data.pending
-    next_step = task_data.answer.next_step if task_data.answer and view.letter is None else None
+    answer = task_data.answer if view.letter is None else None
+    command = answer.command if answer else None
     return {
         "can_cancel": state in UNFINISHED,
         "can_reschedule": state == "scheduled" and pending is not None,
         "can_rerun": state not in (None, *UNFINISHED)
         and view.letter is None
         and rerunning.find_original_call(context.app(), task_data.run) is not None,
-        "buttons": _unblocking_buttons(context, pending) if next_step else (),
-        "waits_for": _link_to_what_task_waits_for(context, pending, next_step or ""),
+        "buttons": _unblocking_buttons(context, pending) if answer and answer.next_step else (),
+        "waits_for": _link_to_what_task_waits_for(context, pending, command),
+        "has_command": command is not None,
     }
 
 
@@ -476,12 +476,12 @@ def _unblocking_buttons(context: ConsoleContext, pending: PendingTask | None) ->
 
 
 def _link_to_what_task_waits_for(
-    context: ConsoleContext, pending: PendingTask | None, next_step: str
+    context: ConsoleContext, pending: PendingTask | None, command: Command | None
 ) -> tuple[str, str] | None:
     """Return the label and the path of the page on which a waiting task's obstacle can be dealt with."""
-    if other := _SHOW_COMMAND.search(next_step):
-        return "Show the task that holds it up", task_page_path(other[1] or other[2])
-    if "celeriac doctor" in next_step:
+    if command and command.shows in ("task", "letter"):
+        return "Show the task that holds it up", task_page_path(command.id)
+    if command and command.shows == "doctor":
         return "Show the health checks", "/doctor"
     if pending is not None and pending.reason in ("concurrency", "rate"):
         return "Show the limits", link_to(context, Subject("limit"))

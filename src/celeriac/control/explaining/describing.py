@@ -11,6 +11,7 @@ from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingTask
 from celeriac.pending.states import LIFECYCLE, UNFINISHED, state_word
 from celeriac.records import Letter, RunRecord
+from celeriac.units import format_local_time
 
 if TYPE_CHECKING:
     from celeriac.control.explaining.why import Explanation
@@ -63,9 +64,9 @@ def readable_facts(explanation: Explanation, sentence: str, facts: Mapping[str, 
         shown.pop("error", None)
     if "retrying since" in shown:
         shown["first retry"] = shown.pop("retrying since")
-    for name in facts:
-        if name.startswith("letter ") and name.removeprefix("letter ") in (explanation.next_step or ""):
-            shown["died"] = shown.pop(name).rpartition("died ")[2]
+    command = explanation.command
+    if command and command.shows == "letter" and shown.pop(f"letter {command.id}", None):
+        shown["died"] = format_local_time(explanation.letters[command.id])
     if state is None:
         return shown
     seen = "last seen " if explanation.verdict in ("lost-sight", "unknown") else ""

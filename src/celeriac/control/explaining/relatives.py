@@ -12,12 +12,11 @@ from celery.states import READY_STATES
 
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
-from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint
+from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint, suggest_why
 from celeriac.errors import BrokerError
 from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
-from celeriac.redaction import shell_quote
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
@@ -102,13 +101,11 @@ def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter |
         next_step = dead_letter_replay_hint(dead.id)
     elif verdict == "waiting":
         first = next(task_id for task_id, state in states.items() if state == "unfinished")
-        next_step = f"see where one of them is: celeriac why {shell_quote(first)}"
-    gap = (
-        ""
-        if plan.records is not None
-        else " Without [records], its finished tasks are only known if they are dead."
-    )
-    return verdict, f"It is a group with {known}: {summary}.{gap}", next_step
+        next_step = suggest_why(first, "see where one of them is: ")
+    sentence = f"It is a group with {known}: {summary}."
+    if plan.records is None:
+        sentence += " Without [records], its finished tasks are only known if they are dead."
+    return verdict, sentence, next_step
 
 
 def _group_member_state(app: Celery, task_id: str, letter: Letter | None) -> str:

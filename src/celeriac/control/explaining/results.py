@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from celery.backends.base import DisabledBackend
 from celery.states import PENDING
 
 from celeriac.errors import CeleriacError
+from celeriac.schedule.sending import has_result_backend
 from celeriac.transports.generic import summarize_error
 
 if TYPE_CHECKING:
-    from celery import Celery
+    pass
 
 
 class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,11 +32,6 @@ class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
     traceback: str | None = None
     task: str | None = None
     unseen: str | None = None
-
-
-def has_result_backend(app: Celery) -> bool:
-    """Return whether the app has a result backend."""
-    return not isinstance(app.backend, DisabledBackend)
 
 
 def read_backend_result(app: Any, task_id: str) -> BackendResult:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Literal
 
+import msgspec
+
 from celeriac.control.explaining.results import BackendResult
 from celeriac.pending import PendingTask
 from celeriac.pending.states import state_word
@@ -22,12 +24,24 @@ Verdict = Literal[
     "revoked", "expired", "lost-sight", "unknown",
 ]  # fmt: skip
 
+
+class Command(msgspec.Struct, frozen=True):
+    """A next step whose `text` names a command. If that only `shows` something, the console links there."""
+
+    text: str
+    shows: Literal["task", "letter", "doctor"] | None = None
+    id: str = ""
+
+
+NextStep = Command | str | None
 #: A verdict, the sentence that explains it, and a suggested next step.
-VerdictText = tuple[Verdict, str, str | None]
+VerdictText = tuple[Verdict, str, NextStep]
 
 _MAX_LISTED_HOLDERS = 3
 WAITS_FOR_DEPLOY = "is waiting for a deploy, because a worker that received it does not know the task"
-FINISH_THE_DEPLOY = "finish updating the workers of its queue; `celeriac doctor` lists those with older code"
+FINISH_THE_DEPLOY = Command(
+    "finish updating the workers of its queue; `celeriac doctor` lists those with older code", "doctor"
+)
 
 
 def describe_unpublished_task(task: PendingTask) -> VerdictText:
@@ -38,30 +52,32 @@ def describe_unpublished_task(task: PendingTask) -> VerdictText:
             f"{name} could not be published and is quarantined in the {task.store}: "
             f"{strip_final_punctuation(task.error)}."
         )
-        return "waiting", sentence, f"fix the cause, then retry it: celeriac {task.store} --send --aside"
+        retry = Command(f"fix the cause, then retry it: celeriac {task.store} --send --aside")
+        return "waiting", sentence, retry
     since = f" since {format_local_time(task.sent_at)}" if task.sent_at is not None else ""
     return (
         "waiting",
         f"{name} has been waiting in the {task.store}{since}, and has not reached the broker.",
-        "if it stays there, `celeriac doctor` shows how to publish it",
+        Command("if it stays there, `celeriac doctor` shows how to publish it", "doctor"),
     )
 
 
-def describe_blocked_task(task: PendingTask) -> VerdictText:
+def describe_blocked_task(task: PendingTask, *, takes_value: bool = False) -> VerdictText:
     """Describe a task that is waiting for flow control, with its position and the tasks that it is waiting for."""
     name, subject = task.task or "The task", task.blocked_by or ""
     key = f" for key {task.key}" if task.key else ""
     until = f" until {format_local_time(task.due_at)}" if task.due_at is not None else ""
     timeout = f" It times out at {format_local_time(task.due_at)}." if task.due_at is not None else ""
     position = "" if task.position is None else f" It is {_describe_queue_position(task.position)}."
-    first_holder = f"celeriac why {shell_quote(task.holders[0])}" if task.holders else None
-    next_step: str | None
+    first_holder = suggest_why(task.holders[0]) if task.holders else None
+    quoted = shell_quote(subject)
+    next_step: NextStep
     match task.reason:
         case "concurrency" if task.is_ordered and task.holders:
             awaited, next_step = "has ended, including its retries", first_holder
             if task.letter is not None:
                 awaited = f"is replayed or discarded. That call is dead letter {task.letter}"
-                next_step = f"see celeriac dead show {shell_quote(task.letter)}, {describe_letter_choices(task.letter)}"
+                next_step = _suggest_letter(task.letter, describe_letter_choices(task.letter))
             earlier = f"the earlier call {task.holders[0]}"
             sentence = f"{name} is ordered{key}, and is waiting until {earlier} {awaited}.{position}"
         case "concurrency":
@@ -70,35 +86,48 @@ def describe_blocked_task(task: PendingTask) -> VerdictText:
             if task.has_own_limit:
                 limit, option = f"{limit}, which has an override", f" --key {shell_quote(task.key)}"
             sentence = f"{name} is waiting for {limit}.{position}{_describe_permit_holders(task)}"
-            next_step = f"to run more at once: celeriac limits {shell_quote(subject)}{option} --concurrency N"
+            next_step = Command(f"to run more at once: celeriac limits {quoted}{option} --concurrency N")
         case "rate":
             sentence = f'{name} is waiting for the rate limit "{subject}"{key}{until}.{position}'
-            next_step = f"to raise the rate: celeriac limits {shell_quote(subject)} --rate RATE"
+            next_step = Command(f"to raise the rate: celeriac limits {quoted} --rate RATE")
             if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
                 next_step = "to let more tasks start, raise its rates in the plan"
         case "breaker":
             sentence = f'{name} is waiting{until}, because the circuit breaker "{subject}" is open.'
-            next_step = f"once the service works again: celeriac breakers --reset {shell_quote(subject)}"
+            next_step = suggest_breaker_reset(subject)
         case "pause":
             sentence = f"{name} is waiting, because {subject} is paused{until}."
-            next_step = f"celeriac resume {shell_quote(subject)}"
+            next_step = Command(f"celeriac resume {quoted}")
         case "duplicate":
             earlier = f" ({', '.join(task.holders)})" if task.holders else ""
             sentence = f"{name} is waiting for an earlier call of the same unique task{earlier} to finish."
             next_step = first_holder
         case "batch":
-            sentence, next_step = (
-                f"{name} is waiting for its batch{key}.{_describe_batch_progress(task)}",
-                None,
-            )
+            sentence = f"{name} is waiting for its batch{key}.{_describe_batch_progress(task)}"
+            next_step = None
         case "dependency":
             sentence = f"{name} is waiting for the task {subject} to succeed.{timeout}"
-            next_step = f"celeriac why {shell_quote(subject)}"
+            next_step = suggest_why(subject)
         case _:
             sentence = f'{name} is waiting for the event "{subject}"{key}.{timeout}'
             option = f" --key {shell_quote(task.key)}" if task.key else ""
-            next_step = f"to let it run: celeriac tell {shell_quote(subject)}{option}"
+            value = " --value JSON" if takes_value else ""
+            next_step = Command(f"to let it run: celeriac tell {quoted}{option}{value}")
     return "waiting", sentence, next_step
+
+
+def suggest_why(task_id: str, introduction: str = "") -> Command:
+    """Return the next step of looking at another task."""
+    return Command(f"{introduction}celeriac why {shell_quote(task_id)}", "task", task_id)
+
+
+def suggest_breaker_reset(breaker: str) -> Command:
+    """Return the next step for a task whose circuit breaker is open."""
+    return Command(f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}")
+
+
+def _suggest_letter(letter_id: str, afterwards: str) -> Command:
+    return Command(f"see celeriac dead show {shell_quote(letter_id)}, {afterwards}", "letter", letter_id)
 
 
 def describe_letter_choices(letter_id: str) -> str:
@@ -143,25 +172,18 @@ def describe_queued_task(  # noqa: PLR0911 - one for each kind of wait
         pause: The pause of its queue.
     """
     name, queue = task.task or "The task", task.queue
+    leftover = f"Its message is still in queue {queue}, and will be discarded."
     if outcome.state == "REVOKED" and task.state in ("ready", "scheduled"):
-        return (
-            "revoked",
-            f"{name} was revoked. Its message is still in queue {queue}, and will be discarded.",
-            None,
-        )
+        return "revoked", f"{name} was revoked. {leftover}", None
     expires_at = parse_timestamp(task.described.expires) if task.described else None
     if expires_at is not None and expires_at <= time.time() and task.state in ("ready", "scheduled"):
-        return (
-            "expired",
-            f"{name} expired at {format_local_time(expires_at)}. Its message is still in queue {queue}, "
-            "and will be discarded.",
-            None,
-        )
-    next_step, obstacle = None, ""
+        return "expired", f"{name} expired at {format_local_time(expires_at)}. {leftover}", None
+    next_step: NextStep = None
+    obstacle = ""
     if pause is not None:
         until = f"until {format_local_time(pause.until)}" if pause.until else "until it is resumed"
         obstacle = f" That queue is paused {until}."
-        next_step = f"to resume the queue: celeriac resume {shell_quote(f'queue:{queue}')}"
+        next_step = Command(f"to resume the queue: celeriac resume {shell_quote(f'queue:{queue}')}")
     elif not has_consumer:
         obstacle = " No worker consumes from that queue."
         next_step = f"start a worker of a pool that consumes from {queue}"
@@ -213,18 +235,14 @@ def describe_dead_task(letter: Letter) -> VerdictText:
     }.get(letter.reason, letter.reason)
     error = f": {strip_final_punctuation(letter.error or '')}" if letter.exception else ""
     if letter.state == "discarded":
-        return (
-            "discarded",
-            f"{name} failed, and its dead letter was discarded. It died because {cause}{error}.",
-            None,
-        )
+        sentence = f"{name} failed, and its dead letter was discarded. It died because {cause}{error}."
+        return "discarded", sentence, None
     return "dead", f"{name} is dead because {cause}{error}.", dead_letter_replay_hint(letter.id)
 
 
-def dead_letter_replay_hint(letter_id: str) -> str:
+def dead_letter_replay_hint(letter_id: str) -> Command:
     """Return the next step for a dead letter."""
-    letter = shell_quote(letter_id)
-    return f"see celeriac dead show {letter}, then replay it: celeriac dead replay {letter}"
+    return _suggest_letter(letter_id, f"then replay it: celeriac dead replay {shell_quote(letter_id)}")
 
 
 def describe_finished_task(
@@ -241,11 +259,8 @@ def describe_finished_task(
     if outcome.state == "SUCCESS":
         return "succeeded", f"It succeeded{when}{', after it was replayed' if letters else ''}.", None
     if outcome.state == "FAILURE":
-        return (
-            "failed",
-            f"It failed{when}: {strip_final_punctuation(format_error(outcome.result))}. It has no dead letter.",
-            None,
-        )
+        error = strip_final_punctuation(format_error(outcome.result))
+        return "failed", f"It failed{when}: {error}. It has no dead letter.", None
     if outcome.state == "REVOKED":
         if "expired" in str(outcome.result):
             return "expired", f"It expired{when}, because no worker had started it in time.", None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.states import READY_STATES
@@ -35,8 +35,10 @@ from celeriac.control.explaining.relatives import (
     find_group_members_and_predecessors,
     find_letter_by_id_prefix,
 )
-from celeriac.control.explaining.results import BackendResult, has_result_backend, read_backend_result
+from celeriac.control.explaining.results import BackendResult, read_backend_result
 from celeriac.control.explaining.verdict import (
+    Command,
+    NextStep,
     Verdict,
     VerdictText,
     describe_blocked_task,
@@ -46,6 +48,7 @@ from celeriac.control.explaining.verdict import (
     describe_task_on_worker,
     describe_unpublished_task,
     format_error,
+    suggest_breaker_reset,
 )
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.listing.chords import explain_lost_chord
@@ -61,6 +64,7 @@ from celeriac.plan.stores import stores_of
 from celeriac.records import AuditLog, DeadLetterStore, Letter, LetterFilter, RunRecord, RunStore
 from celeriac.redaction import shell_quote
 from celeriac.runtime import effective_task_policy
+from celeriac.schedule.sending import has_result_backend
 from celeriac.steps import Progress as Checkpoints
 from celeriac.transports.admin import MessageLocation
 from celeriac.units import format_count, format_duration, format_elapsed_seconds, format_local_time
@@ -95,6 +99,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         state: Its state, or the last one that was seen if the verdict is "lost-sight" or "unknown".
         disagreement: A sentence about the stores that report another outcome.
         attempt_logs: The recorded log of each attempt, oldest first.
+        command: The next step, if it names a command.
+        letters: When each dead letter in `facts` died, by its id.
     """
 
     task_id: str
@@ -111,6 +117,8 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     state: str | None = None
     disagreement: str | None = None
     attempt_logs: tuple[AttemptLog, ...] = ()
+    command: Command | None = None
+    letters: dict[str, float] = {}
 
 
 def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
@@ -142,8 +150,7 @@ class _TaskExplainer:
 
     def explain(self, task_id: str) -> Explanation:
         explanation = self._explain_task(task_id)
-        has_letter = any(fact.startswith("letter ") for fact in explanation.facts)
-        if explanation.verdict not in ("unknown", "lost-sight", "failed") or has_letter:
+        if explanation.verdict not in ("unknown", "lost-sight", "failed") or explanation.letters:
             return explanation
         if (batch_id := find_batch_of_call(self._plan, task_id)) is not None:
             return _explain_batched_call(explanation, self._explain_task(batch_id))
@@ -235,12 +242,13 @@ class _TaskExplainer:
             state = _state_in(verdict) or state
         return Explanation(
             task_id=task_id,
+            letters={each.id: each.died_at for each in letters},
             state=state,
             disagreement=describe_disagreement(state, outcome, run, letters),
             verdict=verdict,
             sentence=sentence,
             facts=facts,
-            next_step=next_step,
+            **_next_step_fields(next_step),
             looked_at=tuple(looked_at),
             worker=(task.worker if task is not None else None) or last_worker,
             progress=progress,
@@ -320,9 +328,7 @@ class _TaskExplainer:
             sentence = f"{sentence} It is blocked by a circuit breaker{f' ({breaker})' if breaker else ''}."
         if breaker is not None:
             facts["breaker"] = f"{breaker} is open, so the tasks that it guards do not run"
-            next_step = (
-                next_step or f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}"
-            )
+            next_step = next_step or suggest_breaker_reset(breaker)
         if (debounce := describe_debounce(plan, app, task.task)) is not None:
             facts["debounce"] = debounce
             sentence = f"{sentence} It {debounce}."
@@ -346,7 +352,7 @@ class _TaskExplainer:
         ):
             facts |= format_facts(describe(dead.message))
             sentence = f"{dead.task or 'The task'} is dead, and its letter is waiting for the recorder."
-            return "dead", sentence, "start it: celeriac recorder"
+            return "dead", sentence, Command("start it: celeriac recorder")
         # Anyone can put a task id on a message, so an unauthenticated letter does not override a real result.
         authenticated = [letter for letter in letters if letter.reason not in UNAUTHENTICATED_REASONS]
         relevant_letters = authenticated if authenticated or outcome.state in READY_STATES else letters
@@ -428,7 +434,8 @@ class _TaskExplainer:
             verdict=verdict,
             sentence=sentence,
             facts=dict([_fact_about_dead_letter(letter)]),
-            next_step=next_step,
+            letters={letter.id: letter.died_at},
+            **_next_step_fields(next_step),
             looked_at=("the dead letters",),
         )
 
@@ -505,7 +512,9 @@ def _describe_checkpoints(
         return _describe_receive(explanation, pending, progress)
     if due_at and (progress.state, progress.cause) == ("suspended", "sleep"):
         sentence = f"{progress.task} is sleeping {position} until {format_local_time(due_at)}."
-        next_step = None if pending and pending.reason == "event" else explanation.next_step
+        next_step = explanation.command or explanation.next_step
+        if pending and pending.reason == "event":
+            next_step = None
         return _explanation_with_verdict(explanation, ("delayed", sentence, next_step))
     if explanation.verdict != "running":
         cause = SUSPENSION_CAUSES.get(progress.cause) if progress.state == "suspended" else None
@@ -529,7 +538,7 @@ def _describe_checkpoints(
         is_stalled=True,
         sentence=f"{explanation.sentence} It has stalled {position}: it has reached no checkpoint for "
         f"{format_elapsed_seconds(quiet_s)}, and its stall_after is {format_duration(limit)}.",
-        next_step=f"see which line it is at: celeriac why --live {quoted_id}",
+        **_next_step_fields(Command(f"see which line it is at: celeriac why --live {quoted_id}")),
     )
 
 
@@ -548,21 +557,23 @@ def _describe_call(explanation: Explanation, progress: Checkpoints) -> Explanati
     pending = replace(pending, due_at=step.wake_at)
     _, sentence, next_step = describe_blocked_task(pending)
     said = f"It is {describe_position(progress)}, and occupies no slot."
-    return replace(explanation, sentence=f"{sentence} {said}", next_step=next_step, pending=pending)
+    return replace(
+        explanation, sentence=f"{sentence} {said}", pending=pending, **_next_step_fields(next_step)
+    )
 
 
 def _describe_receive(explanation: Explanation, pending: PendingTask, progress: Checkpoints) -> Explanation:
     """Describe a task that waits in `receive`. It is parked for a limited time even if it has no timeout."""
     waits = (step for step in progress.steps if step.event and step.finished_at is None)
     pending = replace(pending, due_at=min((step.wake_at for step in waits if step.wake_at), default=None))
-    verdict, sentence, next_step = describe_blocked_task(pending)
-    return replace(
-        explanation,
-        verdict=verdict,
-        sentence=sentence,
-        next_step=f"{next_step} --value JSON",
-        pending=pending,
-    )
+    verdict_text = describe_blocked_task(pending, takes_value=True)
+    return _explanation_with_verdict(replace(explanation, pending=pending), verdict_text)
+
+
+def _next_step_fields(next_step: NextStep) -> dict[str, Any]:
+    if isinstance(next_step, Command):
+        return {"next_step": next_step.text, "command": next_step}
+    return {"next_step": next_step, "command": None}
 
 
 def _state_in(verdict: Verdict) -> str | None:
@@ -572,7 +583,9 @@ def _state_in(verdict: Verdict) -> str | None:
 def _explanation_with_verdict(explanation: Explanation, verdict_text: VerdictText) -> Explanation:
     verdict, sentence, next_step = verdict_text
     state = explanation.state if explanation.pending else _state_in(verdict) or explanation.state
-    return replace(explanation, verdict=verdict, state=state, sentence=sentence, next_step=next_step)
+    return replace(
+        explanation, verdict=verdict, state=state, sentence=sentence, **_next_step_fields(next_step)
+    )
 
 
 def _explain_batched_call(call: Explanation, batch: Explanation) -> Explanation:
@@ -598,6 +611,8 @@ def _explain_unsent_workflow_step(
         sentence=f"It is sent once {first.task_id}{also} {when}. {first.sentence}",
         facts={**own, "comes after": ", ".join(relatives.before), **first.facts, **own},
         next_step=first.next_step,
+        command=first.command,
+        letters=first.letters,
     )
 
 
@@ -629,11 +644,9 @@ def _facts_about_task_result(outcome: BackendResult) -> dict[str, str]:
 
 
 def _running_time_fact(started_at: float | None) -> dict[str, str]:
-    return (
-        {}
-        if started_at is None
-        else {"running for": format_elapsed_seconds(max(time.time() - started_at, 0))}
-    )
+    if started_at is None:
+        return {}
+    return {"running for": format_elapsed_seconds(max(time.time() - started_at, 0))}
 
 
 def _fact_about_dead_letter(letter: Letter) -> tuple[str, str]:

@@ -11,7 +11,7 @@ import msgspec
 from celeriac.backends.chord_manifests import ChordManifest
 from celeriac.backends.chords import ChordBackend
 from celeriac.control.broker import open_searchable_admin
-from celeriac.control.explaining.verdict import VerdictText
+from celeriac.control.explaining.verdict import Command, VerdictText
 from celeriac.deadletters.lost_parts import (
     TaskLocator,
     describe_lost_header_tasks,
@@ -103,7 +103,7 @@ def explain_lost_chord(plan: Plan, app: Celery, name: str) -> VerdictText | None
     return (
         "lost-sight",
         f"{subject}: {chord.sentence}. Its body, {chord.task}, becomes a dead letter if this lasts for {after}.",
-        "keep a recorder running, which looks for such chords: celeriac recorder",
+        Command("keep a recorder running, which looks for such chords: celeriac recorder"),
     )
 
 
