@@ -203,9 +203,10 @@ def test_blocked_tasks_that_fill_redis_are_found_among_many_keys(app: Any, own_r
         client.mset(dict.fromkeys(map(str, range(30_000)), ""))
         client.config_set("maxmemory", "8mb")
 
-    largest = read_full_server(app.celeriac.plan).contents[0]
+    largest, *others = read_full_server(app.celeriac.plan).contents
 
     assert (largest.kind, largest.size_bytes) == ("blocked tasks", pytest.approx(11e6, rel=0.2))
+    assert [share.kind for share in others if share.is_foreign] == ["other keys in database 0"]
 
 
 @pytest.mark.parametrize("coordination_url", ["sqlite", "redis", "postgres"], indirect=True)

@@ -225,7 +225,7 @@ def describe_change(
         calls=_query_of(explained, waiting),
         since=change.since,
         signal=signal,
-        change=details,
+        change=replace(details, phrase=account.title),
     )
     if signal in ("capacity", "slots"):
         queues, subject = format_short_name_list(change.queues), Subject("queue", change.queues[0])

@@ -77,6 +77,7 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
     """What is known about a change. `Change` and `ExplainedChange` describe most of the fields.
 
     Attributes:
+        phrase: The title without the task's name, such as "is 3 times slower".
         now: The present value of the signal.
         error: The class of the most common exception.
         cpus: How many CPUs the slow calls use on average.
@@ -84,6 +85,7 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
         preceded_by, preceding_call: The task and the id of a `Forerunner`.
     """
 
+    phrase: Public[str] = ""
     now: float | None = None
     release: Public[str | None] = None
     error: Public[str] = ""

@@ -397,7 +397,8 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
         is_together = abs((one.age_s or 0) - (other.age_s or 0)) <= _SAME_ONSET_S
         return one.level == other.level == "trouble" and is_together
     if not one.signal:
-        return one.rule in ("queue-unread", "queue-late", "process-fails") and one.pools == other.pools != ()
+        share_pools = bool(one.pools) and one.pools == other.pools
+        return share_pools and one.rule in ("queue-unread", "queue-late", "process-fails")
     if place_of(one) or place_of(other):
         return place_of(one) == place_of(other)
     kind = classify_error(_error_of(one))
@@ -431,9 +432,10 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
     if not harmed:
         return surge
     worst = max(harmed, key=lambda each: (each.task != surge.task, each.affected))
+    harm = worst.change.phrase if worst.task == surge.task else worst.title
     return replace(
         surge,
-        title=f"{surge.title}, and {worst.title.removeprefix(f'{surge.task} ')}",
+        title=f"{surge.title}, and {harm}",
         message=f"{surge.message}; the changes began together, so these calls probably overload a database or service",
         fix="give the busier task a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
         f"check {surge.change.sender or 'the process that sends them'}"

@@ -10,13 +10,15 @@ _NEARLY_FULL = 0.9
 #: Smaller shares of a server's memory are not worth mentioning.
 _NOTABLE_SHARE = 0.02
 _MAX_LISTED_SHARES = 5
+TASK_RESULTS = "task results"
 
 
 class MemoryShare(msgspec.Struct, frozen=True):
-    """The estimated memory that one kind of data uses, such as "task results"."""
+    """The estimated memory that one kind of data uses. Foreign keys are neither Celery's nor Celeriac's."""
 
     kind: str
     size_bytes: int
+    is_foreign: bool = False
 
 
 class ServerState(msgspec.Struct, frozen=True, kw_only=True):

@@ -31,9 +31,10 @@ def snapshot_with(name, value, **others):
     ],
 )
 def test_fix_for_a_full_redis_depends_on_its_contents(used, policy, kind, refuses, fix):
+    share = MemoryShare(kind, 80, is_foreign="other" in kind)
     server = ServerState(
         version="7", used_bytes=used, max_bytes=100, policy=policy, evicted=0, appends=True, saves="",
-        save_failed=False, append_failed=False, ahead_s=0, unsure_s=0, contents=(MemoryShare(kind, 80),),
+        save_failed=False, append_failed=False, ahead_s=0, unsure_s=0, contents=(share,),
     )  # fmt: skip
     (found,) = check_redis_memory.judge(snapshot_with("server", server))
     assert ("refuses" in found.title) == refuses

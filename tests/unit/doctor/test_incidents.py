@@ -161,6 +161,13 @@ def test_surge_that_slows_other_tasks_gets_no_more_slots():
     assert "do not add slots" in incident.cause.fix
 
 
+@pytest.mark.parametrize(("task", "ending"), [(BACKFILL.task, ", and is slower"), ("y", ", and y is slower")])
+def test_title_of_an_overload_names_each_task_once(task, ending):
+    harmed = slower(task, title=f"{task} is slower", change=ChangeDetails(phrase="is slower"))
+    (incident,) = join_findings(PLAN, [BACKFILL, harmed], {})
+    assert incident.title.endswith(ending)
+
+
 def test_tasks_that_hang_together_are_one_incident_that_names_the_call_before_them():
     hangs = [
         finding("task-stuck", task, task=task, title=task, queues=("c",), age_s=running_s)

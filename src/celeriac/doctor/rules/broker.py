@@ -11,6 +11,7 @@ from celeriac.doctor.finding import Fact, Finding, format_short_name_list, forma
 from celeriac.doctor.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.errors import BrokerError
 from celeriac.redaction import shell_quote
+from celeriac.transports.readings import TASK_RESULTS
 from celeriac.units import format_count, format_duration
 
 #: A busy SQLite broker grows by tens of megabytes a minute.
@@ -134,10 +135,10 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.server.result()
     if server is not None and server.is_nearly_full:
         is_refusing = server.used_bytes >= server.max_bytes and server.policy == "noeviction"
-        largest = server.contents[0].kind if server.contents else ""
-        if largest.startswith("other keys in database"):
-            fix = f"raise its maxmemory; then find what writes the {largest}, and move them to another Redis"
-        elif largest == "task results":
+        largest = server.contents[0] if server.contents else None
+        if largest and largest.is_foreign:
+            fix = f"raise its maxmemory; then find what writes the {largest.kind}, and move them to another Redis"
+        elif largest and largest.kind == TASK_RESULTS:
             fix = "raise its maxmemory; then let results expire sooner, or ignore those that nothing reads"
         else:
             fix = "raise its maxmemory, let workers drain the queues, or let results expire sooner"

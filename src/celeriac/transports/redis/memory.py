@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 
 from celeriac.coordination.permits_scripts import SHARED_KEYS
 from celeriac.stores.scripts import read_script
-from celeriac.transports.readings import MemoryShare
+from celeriac.transports.readings import TASK_RESULTS, MemoryShare
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.reading import SCRIPTS_FOLDER
 
@@ -17,8 +17,8 @@ _SAMPLE_SIZE = 1000
 _MAX_DATABASES = 16
 #: The first of these texts that a key contains decides its kind.
 _KINDS = {
-    b"celery-task-meta-": "task results",
-    b"celeriac:run:": "task results",
+    b"celery-task-meta-": TASK_RESULTS,
+    b"celeriac:run:": TASK_RESULTS,
     b"celery-taskset-meta-": "groups and chords",
     b"celeriac:chord": "groups and chords",
     b"{celeriac}:permits": "blocked tasks",
@@ -45,12 +45,14 @@ def measure_contents(server: Client, labels: Mapping[str, str], used_bytes: int)
             sizes[labels[key.decode()]] += size
     # Results are often in another database of the same server.
     databases = re.findall(r"^db(\d+):", server.run_command("INFO", "keyspace").decode(), re.MULTILINE)
-    for database in databases[:_MAX_DATABASES]:
+    foreign = {database: f"other keys in database {database}" for database in databases[:_MAX_DATABASES]}
+    for database, foreign_kind in foreign.items():
         for kind, size in _sample_database(server, database, labels):
-            sizes[kind] += size
+            sizes[kind or foreign_kind] += size
     if sizes:
         sizes["overhead and keys outside the sample"] = used_bytes - sizes.total()
-    return tuple(MemoryShare(kind, min(size, used_bytes)) for kind, size in (+sizes).most_common())
+    shares = (+sizes).most_common()
+    return tuple(MemoryShare(kind, min(size, used_bytes), kind in foreign.values()) for kind, size in shares)
 
 
 def label_permit_keys(server: Client, prefix: str) -> dict[str, str]:
@@ -68,8 +70,8 @@ def _sample_database(server: Client, database: str, labels: Mapping[str, str]) -
     for key, size in others:
         # A key that dominates the sample is an exception, and does not stand for others.
         weight = 1 if size > sampled_bytes / 4 else total / len(sample)
-        kind = next((kind for text, kind in _KINDS.items() if text in key), None)
-        yield kind or f"other keys in database {database}", round(size * weight)
+        kind = next((kind for text, kind in _KINDS.items() if text in key), "")
+        yield kind, round(size * weight)
 
 
 def _measure(server: Client, database: str, *keys: str) -> tuple[int, list[tuple[bytes, int]]]:
