@@ -18,7 +18,7 @@ from celeriac.records.database import sql_glob_condition, sql_substring_conditio
 from celeriac.records.key_match import KeyMatch
 from celeriac.records.letter import LetterFilter
 from celeriac.records.letter_rows import headers_to_json
-from celeriac.records.run import RunFilter, Tag
+from celeriac.records.run import CHECKPOINT, RunFilter, Tag
 from celeriac.records.run_keys import run_keys
 from celeriac.records.schema import letters, runs
 
@@ -27,7 +27,16 @@ Columns = ReadOnlyColumnCollection[str, Any]
 Sql = ColumnElement[bool]
 #: SQLite refuses a pattern of more than 50,000 bytes, and a character can take four.
 MAX_SEARCH_CHARS = 10_000
-MERGED_MARK = '"merged_into":'
+
+
+def history_mark(field: str, start: str | None = None) -> str:
+    """Return the text that a stored history contains if an event has this field, with a value that has this start.
+
+    Searching for it is several times faster than the databases' JSON functions, which parse every event.
+    """
+    name = msgspec.json.encode(field).decode()
+    value = "" if start is None else msgspec.json.encode(start).decode().removesuffix('"')
+    return f"{name}:{value}"
 
 
 def given_conditions(wanted: msgspec.Struct, known: Mapping[str, T]) -> Iterator[tuple[T, Any]]:
@@ -130,19 +139,21 @@ def _has_text(it: _Scope, text: str) -> Sql:
 
 
 def _is_merged(it: _Scope, is_wanted: bool) -> Sql:
-    return _whether(and_(it.c.state == "revoked", it.c.history.contains(MERGED_MARK)), is_wanted)
+    return _whether(
+        and_(it.c.state == "revoked", it.c.history.contains(history_mark("merged_into"))), is_wanted
+    )
 
 
 def _was_interrupted(it: _Scope, is_wanted: bool) -> Sql:
     if not is_wanted:
         return true()
-    history = it.c.history
+    history, checkpoint = it.c.history, history_mark("cause", CHECKPOINT)
     # Stopping at a checkpoint is not an interruption.
-    has_cause = func.replace(history, '"cause":"checkpoint-', "").contains('"cause":')
+    has_cause = func.replace(history, checkpoint, "").contains(history_mark("cause"))
     was_drained = and_(
-        it.c.attempts > 1, history.contains('"draining":'), ~history.contains('"cause":"checkpoint-')
+        it.c.attempts > 1, history.contains(history_mark("draining")), ~history.contains(checkpoint)
     )
-    return or_(has_cause, history.contains('"crashes":'), was_drained)
+    return or_(has_cause, history.contains(history_mark("crashes")), was_drained)
 
 
 def _history_has(it: _Scope, value: object, border: str = "") -> Sql:

@@ -28,6 +28,8 @@ RUN_STATES: tuple[RunState, ...] = get_args(RunState)
 FINAL: tuple[RunState, ...] = ("rejected", "revoked", "expired", "failed", "dead", "succeeded")
 #: A run retains only this many of its newest events, so that endless retries cannot fill the disk.
 SIGHTINGS_MAX = 40
+#: The start of the cause with which a resumable task stops at a checkpoint.
+CHECKPOINT = "checkpoint-"
 
 #: Celery emits the "sent" event after publishing, so it can come this long after a fast worker has finished the
 #: task.
@@ -133,7 +135,7 @@ class RunEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def suspension(self) -> str | None:
         """Why a resumable task has stopped at a checkpoint, if this event reports that."""
         cause = (self.detail and self.detail.cause) or ""
-        return cause.removeprefix("checkpoint-") if cause.startswith("checkpoint-") else None
+        return cause.removeprefix(CHECKPOINT) if cause.startswith(CHECKPOINT) else None
 
     @property
     def is_draining_marker(self) -> bool:

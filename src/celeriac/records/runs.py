@@ -27,13 +27,14 @@ from sqlalchemy import (
 )
 
 from celeriac.records.activity import add_activity, maintain_activity_table
-from celeriac.records.conditions import MERGED_MARK, Columns, indexed_part, run_filter_to_sql
+from celeriac.records.conditions import Columns, history_mark, indexed_part, run_filter_to_sql
 from celeriac.records.database import (
     RecordsDatabase,
     sql_prefix_condition,
 )
 from celeriac.records.letter import Letter
 from celeriac.records.run import (
+    CHECKPOINT,
     COUNTED_MAX,
     RUN_STATES,
     Description,
@@ -223,11 +224,12 @@ class RunStore(RecordsDatabase):
         share of `limit`, so that a frequent workflow cannot displace a rare one.
         """
         window = self._newest_runs_query(wanted, *_WORKFLOW_COLUMNS, runs.c.task, runs.c.state).subquery()
+        marks = history_mark("steps"), history_mark("caller"), history_mark("cause", f"{CHECKPOINT}call")
         is_part = or_(
             # Only its predecessor shows that a task is the last step of a chain.
             window.c.parent_id.is_not(None) & (window.c.state != "succeeded"),
             window.c.group_id.is_not(None),
-            *map(window.c.history.contains, ('"steps":', '"caller":', '"checkpoint-call"')),
+            *map(window.c.history.contains, marks),
         )
 
         def ranked(source: Columns, *partition: ColumnElement[Any]) -> Select[Any]:
@@ -272,7 +274,7 @@ class RunStore(RecordsDatabase):
             return query.order_by(runs.c.seen_at.desc()).limit(COUNTED_MAX + 1)
 
         revoked = newest("revoked", runs.c.history).subquery()
-        is_merged = revoked.c.history.contains(MERGED_MARK)
+        is_merged = revoked.c.history.contains(history_mark("merged_into"))
         parts = [select(revoked.c.seen_at).where(is_merged), *map(newest, RUN_STATES)]
         with self._read_connection(is_atomic=True) as connection:
             if self._dialect == "postgresql":
