@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from celeriac.console.context import ConsoleContext
 from celeriac.doctor import Finding
-from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow
+from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, group_by
 from celeriac.records.stats import StatsPeriod
 from celeriac.redaction import sanitize
 
-T = TypeVar("T")
-K = TypeVar("K")
 Chart = dict[str, Any]
 #: The vertical lines of a chart, each with its time and its label.
 Marks = tuple[tuple[float, str], ...]
@@ -83,14 +80,6 @@ def activity_charts(
     return (
         context.cached_read(key, read_charts, ttl_s=FINE.interval_s, stale_s=3 * FINE.interval_s).value or {}
     )
-
-
-def group_by(rows: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
-    """Return the rows that have each key."""
-    groups = defaultdict(list)
-    for row in rows:
-        groups[key(row)].append(row)
-    return groups
 
 
 def find_deploys(runs: Iterable[tuple[int, str, str]]) -> Marks:

@@ -12,11 +12,11 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,7 @@ from celeriac.doctor.signals import (
     SignalName,
 )
 from celeriac.plan.tables.observing import MIN_FAILURES
-from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow
+from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, group_by
 
 #: A shorter disturbance is a blip, such as a restart.
 MIN_DURATION_S = 30
@@ -64,7 +64,6 @@ _BACKLOG_LAG_S, _BACKLOG_BASELINE_S = 30, 600
 #: During a backlog, a worker that is silent for this long has left, or is busy with long tasks.
 _SILENT_WORKER_S = 45
 _FAILURE_WINDOW_S = 600
-Key = TypeVar("Key")
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,9 +134,9 @@ class _Shift(NamedTuple):
 
 def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool = False) -> list[Change]:
     """Return the current changes in the rows of `ActivityStore.everything`, those that affect the most calls first."""
-    tasks = _group((row for row in rows if not row.worker), attrgetter("task"))
-    workers = _group((row for row in rows if not row.task), attrgetter("worker"))
-    pairs = _group((row for row in rows if row.task and row.worker), attrgetter("task"))
+    tasks = group_by((row for row in rows if not row.worker), attrgetter("task"))
+    workers = group_by((row for row in rows if not row.task), attrgetter("worker"))
+    pairs = group_by((row for row in rows if row.task and row.worker), attrgetter("task"))
     timeline = _timeline([row for row in rows if not row.worker], now)
     changes: dict[tuple[str, SignalName], Change] = {}
     for task, own in tasks.items():
@@ -181,7 +180,7 @@ def find_failing_tasks(rows: Sequence[ActivityRow], now: float, percent: int) ->
     This needs no past. A task is left out once its latest successes are too many to be chance.
     """
     recent = (row for row in rows if not row.worker and row.at >= now - _FAILURE_WINDOW_S)
-    for own in _group(recent, attrgetter("task")).values():
+    for own in group_by(recent, attrgetter("task")).values():
         points = _series(LOSSES, _totals_by_time(own), {})
         ended = _total(own)
         share = ended.failed / max(ended.failed + ended.succeeded, 1)
@@ -264,19 +263,12 @@ def _find_larger_bursts(sends: Sequence[_Point], now: float) -> _Shift | None:
     return None
 
 
-def _group(rows: Iterable[ActivityRow], key: Callable[[ActivityRow], Key]) -> dict[Key, list[ActivityRow]]:
-    groups = defaultdict(list)
-    for row in rows:
-        groups[key(row)].append(row)
-    return groups
-
-
 def _total(rows: Iterable[ActivityRow]) -> Activity:
     return Activity.total(row.activity for row in rows)
 
 
 def _totals_by_time(rows: Iterable[ActivityRow]) -> dict[int, Activity]:
-    return {at: _total(group) for at, group in sorted(_group(rows, attrgetter("at")).items())}
+    return {at: _total(group) for at, group in sorted(group_by(rows, attrgetter("at")).items())}
 
 
 def _timeline(rows: Sequence[ActivityRow], now: float) -> dict[int, int]:
@@ -468,7 +460,7 @@ def _describe(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> Cha
         affected = shift.after.size * (
             1 if signal.kind in ("time", "mean") else abs(shift.after.mean - shift.before.mean)
         )
-    queues = _group(rows if signal is DROP else present, attrgetter("queue"))
+    queues = group_by(rows if signal is DROP else present, attrgetter("queue"))
     worst = _worst_groups(signal, queues) if signal.kind != "rate" else None
     return Change(
         signal=signal.name,
@@ -506,7 +498,7 @@ def _split_off_broken(samples: Sequence[Sample]) -> list[_Split]:
 
 def _new_release(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> str | None:
     """Return the release that first ran the task when the shift began, if the others have not shifted."""
-    releases = _group((row for row in rows if row.release), attrgetter("release"))
+    releases = group_by((row for row in rows if row.release), attrgetter("release"))
     first_seen = {name: min(row.at for row in own) for name, own in releases.items()}
     for name in sorted(first_seen, key=first_seen.__getitem__)[1:]:
         if abs(shift.since - first_seen[name]) > COARSE.interval_s:
@@ -531,8 +523,8 @@ def _concentrate(
 ) -> Change | None:
     """Compare the workers of a task with each other. One bad worker among many hardly shows in the task's totals."""
     start = change.since if change else now - 120
-    for rows in _group(pairs, attrgetter("queue")).values():
-        by_worker = _group((row for row in rows if row.at >= start), attrgetter("worker"))
+    for rows in group_by(pairs, attrgetter("queue")).values():
+        by_worker = group_by((row for row in rows if row.at >= start), attrgetter("worker"))
         # A worker that has been replaced says nothing about the present.
         active = {name: own for name, own in by_worker.items() if max(row.at for row in own) >= now - 90}
         if (worst := _worst_groups(signal, active)) is None:
@@ -580,12 +572,12 @@ def _explain_backlog(
     pools, onset = set(map(pool_of_worker, serving)), wait.since - _BACKLOG_LAG_S
     period = {at: length_s for at, length_s in timeline.items() if at >= onset - _BACKLOG_BASELINE_S}
     rows = [row for row in rows if row.at >= onset - _BACKLOG_BASELINE_S]
-    workers = _group(
+    workers = group_by(
         (row for row in rows if not row.task and pool_of_worker(row.worker) in pools), attrgetter("worker")
     )
     if lost := _lost_capacity(wait, workers, [at for at in period if at < onset], now):
         yield lost
-    tasks = _group((row for row in rows if not row.worker and row.queue in queues), attrgetter("task"))
+    tasks = group_by((row for row in rows if not row.worker and row.queue in queues), attrgetter("task"))
     if not lost and (slots := _lost_slots(wait, [row for own in tasks.values() for row in own], period)):
         yield slots
     # Later calls are still in the queue, so their sends are not known yet.

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from sqlalchemy import (
@@ -33,6 +33,8 @@ from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord
 from celeriac.records.stats import StatsPeriod, new_events, outcome_at
 
+T = TypeVar("T")
+K = TypeVar("K")
 FINE, COARSE, PAIRS = StatsPeriod(10, 90), StatsPeriod(60, 180), StatsPeriod(20, 15)
 _SHORTEST_S = 0.001
 _NAME_CHARS = 200
@@ -164,6 +166,14 @@ class ActivityStore(RecordsDatabase):
                 return []
             rows = connection.execute(select(task_activity).where(condition).order_by(task_activity.c.at))
             return [ActivityRow._make((*row[: len(_KEYS)], Activity(*row[len(_KEYS) :]))) for row in rows]
+
+
+def group_by(rows: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
+    """Return the rows that have each key."""
+    groups = defaultdict(list)
+    for row in rows:
+        groups[key(row)].append(row)
+    return groups
 
 
 def _within(period: StatsPeriod, now: float) -> Any:

@@ -8,7 +8,7 @@ from collections import defaultdict
 import msgspec
 from msgspec.structs import asdict, replace
 
-from celeriac.console.charts import Chart, Marks, activity_charts, find_deploys, group_by, split_chart
+from celeriac.console.charts import Chart, Marks, activity_charts, find_deploys, split_chart
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.doctor.advice import read_pool_advice
@@ -16,6 +16,7 @@ from celeriac.errors import ConsoleError
 from celeriac.history.sizing import PoolAdvice
 from celeriac.message.user_data import Public
 from celeriac.observe.task_stats import TaskStats, compute_task_statistics
+from celeriac.records.activity import group_by
 from celeriac.records.stats import PERIODS, StatsPeriod, StatsRow
 from celeriac.records.tally import AttemptTotals
 
