@@ -143,7 +143,10 @@ class TextResolver:
                 found = self.texts(value, depth)
             case ast.Call(func=ast.Name(id="install_command"), args=[extra]):
                 found = [f"`pip install 'celeriac[{name}]'`" for name in self.texts(extra, depth)]
-            case ast.Call(func=ast.Name(id="spelling_suggestion_or_fix"), args=[_, _, alternative]):
+            case ast.Call(
+                func=ast.Name(id="spelling_suggestion_or_fix") | ast.Attribute(attr="suggest"),
+                args=[_, _, alternative],
+            ):
                 found = [f"correct the spelling, or {text}" for text in self.texts(alternative, depth)]
             case ast.Call(func=ast.Name(id=name), args=[value, *_]) if name in FORMATTERS:
                 found = self.texts(value, depth)
@@ -168,7 +171,7 @@ class TextResolver:
         if isinstance(node, ast.Attribute) and name.startswith("self."):
             return list(filter(_contains_text, _assigned(self._parents, name)))
         if not isinstance(node, ast.Name):
-            return []
+            return self._returned_items(node)
         if name.isupper():
             return _assigned(self._tree.body, name)
         scope: ast.AST = node
@@ -185,6 +188,27 @@ class TextResolver:
             if _identifier(call.func) == scope.name
         ]
         return [argument for argument in arguments if argument is not None]
+
+    def _returned_items(self, item: ast.expr) -> list[ast.expr]:
+        """Resolve `problem[0]` inside `if problem := find(...)`, if this module's `find` returns tuples."""
+        block: ast.AST = item
+        while block is not self._tree and not isinstance(block, ast.If):
+            block = self._parents[block]
+        match block, item:
+            case (
+                ast.If(
+                    test=ast.NamedExpr(target=ast.Name(id=target), value=ast.Call(func=ast.Name(id=callee)))
+                ),
+                ast.Subscript(value=ast.Name(id=name), slice=ast.Constant(value=int(index))),
+            ) if name == target:
+                functions = (
+                    it for it in self._tree.body if isinstance(it, ast.FunctionDef) and it.name == callee
+                )
+                returned = (
+                    it.value for each in functions for it in ast.walk(each) if isinstance(it, ast.Return)
+                )
+                return [value.elts[index] for value in returned if isinstance(value, ast.Tuple)]
+        return []
 
 
 def _assigned(nodes: Iterable[ast.AST], name: str) -> list[ast.expr]:
