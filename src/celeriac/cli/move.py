@@ -7,6 +7,7 @@ import click
 from celeriac.cli.completion import complete_queue_names
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, json_option, print_json, progress_reporter
+from celeriac.redaction import redacted
 from celeriac.units import format_count
 
 
@@ -69,6 +70,8 @@ def move_command(
         f"Moved {format_count(sum(moved.queues.values()), 'message')} and "
         f"{format_count(len(moved.schedules), 'schedule')}."
     )
+    if source and not any((moved.queues, moved.schedules, moved.held, moved.scheduled, moved.unseen)):
+        echo(f"Found no tasks or schedules in {redacted(source)}. If you expected some, check --from.")
     if moved.held:
         echo(
             f"Workers of the old broker still hold {format_count(moved.held, 'task')}. Repeat this after you have "

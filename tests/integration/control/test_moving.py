@@ -155,6 +155,18 @@ def test_schedules_continue_from_their_position_on_the_new_broker(
     assert json.loads(shop.celeriac("move", "--to", new, "--json").stdout)["schedules"] == []
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("is_coordination", [False, True])
+def test_move_from_an_empty_database_says_that_it_found_nothing(
+    is_coordination: bool, redis_server: Any, project: Callable[..., Project]
+) -> None:
+    redis_server.flush()
+    old, new, wrong = map(redis_server.database, (12, 13, 14))
+    shop = project(plan=PLAN.format(broker=old), tasks=TASKS)
+    said = shop.celeriac("move", "--from", wrong, *(["--coordination"] if is_coordination else ["--to", new]))
+    assert f"Found no tasks or schedules in {wrong}." in said.stdout
+
+
 @pytest.mark.parametrize(("to", "code"), [("same", "UP-070"), ("memory://", "UP-071"), ("nowhere", "UP-071")])
 def test_unsupported_target_is_rejected(to: str, code: str, project: Callable[..., Project]) -> None:
     shop = project(plan=PLAN.format(broker="sqlite:///broker.db"), tasks=TASKS)
