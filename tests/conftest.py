@@ -6,10 +6,12 @@ import gc
 import inspect
 import logging
 import os
+import re
 import shutil
 import sys
 import tempfile
-from collections import Counter
+import zlib
+from collections import Counter, defaultdict
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -69,6 +71,26 @@ TYPICAL_TESTS = (
     "tests/soak/test_mixed_workload.py",
     "tests/unit/flow/",
 )
+#: CI runs each case of these tests on only one of its servers. The contracts of the transports, result backends,
+#: coordination stores, permits and pending stores, on which these features are built, run on all of them.
+ONE_SERVER_TESTS = (
+    *(
+        f"tests/contract/test_{name}"
+        for name in ("batches", "blocked", "breaker", "calls", "claims", "cost_rates", "fair_limits", "flow")
+    ),
+    *(
+        f"tests/contract/test_{name}"
+        for name in ("long_queues", "lost_parts", "queue_order", "steps", "streams", "turns")
+    ),
+    *(f"tests/contract/test_records_{name}.py::test_filter_combines" for name in ("letters", "runs")),
+    "tests/integration/control/",
+    "tests/integration/executors/",
+    "tests/integration/flow/",
+    "tests/integration/publish/test_sending_",
+    "tests/unit/flow/",
+    "tests/unit/onboarding/scaffold/",
+)
+SERVER_NAME = re.compile("sqlite|redis|postgresql|postgres|cluster|rabbitmq|sqs")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -130,15 +152,24 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Spare `make applications` the import of all other tests."""
-    if config.getoption("--stage") == "applications" and collection_path.match("test_*.py"):
-        return (
-            not collection_path.relative_to(config.rootpath).as_posix().startswith(APPLICATION_TESTS) or None
-        )
+    """Spare a stage the import of files that have no tests for it."""
+    stage = selected_stage(config)
+    if stage is None or not collection_path.match("test_*.py"):
+        return None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    if path.startswith(APPLICATION_TESTS) != (stage == "applications"):
+        return True
+    if stage == "long" and path.startswith("tests/unit/") and "mark.slow" not in collection_path.read_text():
+        return True
     return None
 
 
+def selected_stage(config: pytest.Config) -> str | None:
+    return None if config.args_source is pytest.Config.ArgsSource.ARGS else config.getoption("--stage")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    leave_other_servers_to_full_run(items)
     selected, deselected = [], []
     for item in items:
         (selected if is_selected(config, item) else deselected).append(item)
@@ -157,6 +188,19 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+def leave_other_servers_to_full_run(items: list[pytest.Item]) -> None:
+    """Keep one server in CI for each case of `ONE_SERVER_TESTS`. The case's name decides which."""
+    cases = defaultdict(list)
+    for item in items:
+        if item.nodeid.startswith(ONE_SERVER_TESTS) and is_in_ci(item):
+            test, _, variant = item.nodeid.partition("[")
+            cases[test + SERVER_NAME.sub("", variant)].append(item)
+    for case, variants in cases.items():
+        variants.pop(zlib.crc32(case.encode()) % len(variants))
+        for item in variants:
+            item.add_marker("full", append=False)
 
 
 def check_variants_exist(items: list[pytest.Item]) -> None:
@@ -184,8 +228,7 @@ def stage_of(item: pytest.Item) -> str:
 
 
 def is_selected(config: pytest.Config, item: pytest.Item) -> bool:
-    stage = config.getoption("--stage")
-    if stage and config.args_source is not pytest.Config.ArgsSource.ARGS and stage_of(item) != stage:
+    if selected_stage(config) not in (None, stage_of(item)):
         return False
     if is_soak(config):
         return True
@@ -194,8 +237,12 @@ def is_selected(config: pytest.Config, item: pytest.Item) -> bool:
     if config.getoption("--timing"):
         return "time_budget" in getattr(item, "fixturenames", ())
     is_named = item.nodeid in config.args or item.nodeid.partition("[")[0] in config.args
-    if is_named or is_full(config):
-        return True
+    return is_named or is_full(config) or is_in_ci(item)
+
+
+def is_in_ci(item: pytest.Item) -> bool:
+    if item.get_closest_marker("soak"):
+        return False
     full = item.get_closest_marker("full")
     if full is None:
         return True
@@ -256,6 +303,12 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 @pytest.fixture
+def is_full_run(pytestconfig: pytest.Config) -> bool:
+    """Whether a test should use all of its inputs, instead of the sample that CI runs."""
+    return is_full(pytestconfig)
+
+
+@pytest.fixture
 def stopped_wall_clock() -> Iterator[None]:
     """Stop this process's wall clock, so that recorded activity falls into the same intervals in every run."""
     with time_machine.travel(STOPPED_AT, tick=False):
@@ -294,6 +347,18 @@ def reset_worker_state() -> None:
     stopping._has_received_stop_signal = False
     if state is not None:
         state._set_task_join_will_block(False)
+
+
+@pytest.fixture(autouse=True)
+def copy_records_schema(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Skip the migrations of empty SQLite records in this process, except in the tests of the records' schema."""
+    database = sys.modules.get("celeriac.records.database")
+    with pytest.MonkeyPatch.context() as patch:
+        if database is not None and not request.node.nodeid.startswith("tests/unit/records/"):
+            from servers.records_schema import migrate_or_copy_schema
+
+            patch.setattr(database, "_run_alembic_upgrade", migrate_or_copy_schema)
+        yield
 
 
 @pytest.fixture(autouse=True)

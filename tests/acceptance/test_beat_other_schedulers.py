@@ -54,6 +54,7 @@ def note(*args):
 """
 
 
+@pytest.mark.full
 def test_redbeat_sends_the_schedules_of_the_plan(
     project: Callable[..., Project], redis_server: RedisServer, eventually: Callable[..., object]
 ) -> None:

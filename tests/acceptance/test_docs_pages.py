@@ -97,6 +97,7 @@ def test_the_quick_start_of_the_readme_works(project, eventually):
     eventually(lambda: works(*why_succeeded), within=60)
 
 
+@pytest.mark.full
 def test_the_production_page_takes_the_quick_start_to_a_compose_project(project):
     shop = project()
     write_quick_start(shop)

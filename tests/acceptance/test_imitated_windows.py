@@ -111,6 +111,7 @@ def test_tasks_are_sent_to_a_server_and_their_results_are_read(project, request,
     assert shop.celeriac("send", "shop.add", "5", "6", "--wait", "60", anew=True).stdout == "11\n"
 
 
+@pytest.mark.full
 def test_inline_tests_pass(project):
     shop = imitate_windows(project(plan=PLAN.format(broker=""), tasks=TASKS))
     shop.write("test_shop.py", INLINE_TESTS)
@@ -119,6 +120,7 @@ def test_inline_tests_pass(project):
     assert "2 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
+@pytest.mark.full(except_for=["celeriac up"])
 @pytest.mark.parametrize(
     "command", ["celeriac up", "celeriac worker web", "celeriac send shop.add 1 2", "proj"]
 )

@@ -29,7 +29,7 @@ operator.set_schedule("often", Schedule(task="tasks.report", every="1s", args=[7
 """
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres"])
 def test_the_guide_works(broker, project, request, eventually):
     shop, url = project(), None

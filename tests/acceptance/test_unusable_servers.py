@@ -111,6 +111,7 @@ def test_server_that_is_down(project, setting, url):
     check(project(plan=PLAN.format(setting=setting), environ=environ), INVOCATIONS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("setting", "url"),
     [

@@ -25,6 +25,7 @@ def test_command_runs_with_workers_that_stop_when_it_exits(project):
     assert not (shop.folder / ".celeriac" / "up.json").exists()
 
 
+@pytest.mark.full
 def test_up_exits_with_the_exit_code_of_the_command(project):
     shop = project()
     assert shop.celeriac("up", "--", sys.executable, "-c", "raise SystemExit(7)", within=60).returncode == 7
@@ -36,6 +37,7 @@ def test_missing_command_is_a_coded_error(project):
     assert 'UP-016 "no-such-program" cannot be run: No such file or directory' in ended.stderr
 
 
+@pytest.mark.full
 def test_a_stop_ends_the_command_first(project, eventually):
     shop = project(plan=PLAN)
     waits = "import pathlib, time; pathlib.Path('began').touch(); time.sleep(600)"
@@ -70,6 +72,7 @@ def test_port_in_use_is_reported_with_a_fix(project):
     assert "fix: stop the process that is using this port, or choose another address" in ended.stderr
 
 
+@pytest.mark.full
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root is refused")
 def test_pickle_as_root_is_refused_once(project):
     shop = project(plan=PLAN + '\n[celery]\naccept_content = ["json", "pickle"]\n')

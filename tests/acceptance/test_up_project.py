@@ -166,6 +166,7 @@ def test_invalid_plan_starts_nothing(project):
     assert not (shop.folder / ".celeriac").exists()
 
 
+@pytest.mark.full
 def test_reload_runs_edited_code_and_waits_while_it_is_broken(shop, eventually):
     up = shop.start_celeriac("up", "--only", "web", "--reload")
     up.wait_for_log("ready: 1 running")
@@ -195,6 +196,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.full
 def test_beginners_mistakes_are_explained_when_they_happen(shop):
     up = shop.start_celeriac("up", "--only", "web")
     up.wait_for_log("ready: 1 running")
@@ -210,6 +212,7 @@ def test_beginners_mistakes_are_explained_when_they_happen(shop):
     assert up.log.count("has changed") == 1
 
 
+@pytest.mark.full
 def test_an_existing_app_runs_with_no_plan_at_all(project):
     shop = project()
     (shop.folder / "celeriac.toml").unlink()

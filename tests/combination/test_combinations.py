@@ -7,7 +7,7 @@ import os
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -36,13 +36,21 @@ from simulation.scenario import (
 HERE = Path(__file__).parent
 #: The coordination store. With "-broker", the broker is in the same database.
 STORES = ("sqlite", "redis", "redis-broker", "postgres", "postgres-broker")
-#: The seeds that CI runs on each store.
+#: The seeds that `make test-full` runs on each store.
 SEEDS = {
     "sqlite": range(18),
     "redis": [18, *range(20, 31), 32, *range(35, 49)],
     "redis-broker": [19, 31, 33, 34],
     "postgres": range(74, 77),
     "postgres-broker": range(6, 12),
+}
+#: The part of them that CI runs.
+SEEDS_IN_CI = {
+    "sqlite": [*range(7), 9, 11, 12, 13, 15, 17],
+    "redis": [18, *range(20, 30)],
+    "redis-broker": [19, 33],
+    "postgres": [74, 76],
+    "postgres-broker": [7, 8, 10],
 }
 TENANT_SEEDS = (1003, 1072, 1142)
 SOAK_SEEDS = range(1000, 1000 + int(os.environ.get("CELERIAC_SOAK_SEEDS", "1000")))
@@ -87,6 +95,12 @@ def simulate(request, tmp_path) -> Callable[..., list[dict]]:
     return run
 
 
+@pytest.fixture
+def sample(is_full_run) -> Callable[[Sequence[int], int], Sequence[int]]:
+    """`sample(seeds, count)` returns the first `count` seeds in CI, and all of them with `--full`."""
+    return lambda seeds, count: seeds if is_full_run else seeds[:count]
+
+
 def assert_no_violations(store: str, reports: list[dict]) -> None:
     failed = [report for report in reports if report["violations"]]
     if not failed:
@@ -117,7 +131,7 @@ def faults_at_hand_offs(simulate, store: str, policies: str, *, is_exhaustive: b
 
 
 def test_the_seeds_in_ci_cover_every_pair_feature_action_and_fault():
-    scenarios = [generate(seed) for seeds in SEEDS.values() for seed in seeds]
+    scenarios = [generate(seed) for seeds in SEEDS_IN_CI.values() for seed in seeds]
     steps = [step for scenario in scenarios for step in scenario.steps]
     assert {scenario.policies for scenario in scenarios} == set(PAIRS)
     assert {feature for scenario in scenarios for feature in scenario.features} == set(FEATURES)
@@ -126,8 +140,8 @@ def test_the_seeds_in_ci_cover_every_pair_feature_action_and_fault():
 
 
 @pytest.mark.parametrize("store", STORES)
-def test_generated_scenarios_keep_the_guarantees(simulate, store):
-    assert_no_violations(store, simulate(store, *SEEDS[store]))
+def test_generated_scenarios_keep_the_guarantees(simulate, store, is_full_run):
+    assert_no_violations(store, simulate(store, *(SEEDS if is_full_run else SEEDS_IN_CI)[store]))
 
 
 def test_a_fault_at_every_third_hand_off_keeps_the_guarantees(simulate):
@@ -144,24 +158,25 @@ def test_an_error_after_a_fetch_was_committed_strands_nothing(simulate):
     assert_no_violations("redis", simulate("redis", 330))
 
 
-def test_every_sender_keeps_the_guarantees(simulate):
+def test_every_sender_keeps_the_guarantees(simulate, sample):
     policies = ("concurrency+rate", "limit+join", "limit+again", "concurrency+batch", "rate+debounce")
     names = [f"{pair}/every sender" for pair in policies]
-    seeds = range(FIRST_SEED_WITH_SENDERS, FIRST_SEED_WITH_SENDERS + 4)
+    seeds = sample(range(FIRST_SEED_WITH_SENDERS, FIRST_SEED_WITH_SENDERS + 4), 1)
     assert_no_violations("redis", simulate("redis", *names, *seeds))
 
 
-def test_resumable_calls_keep_the_guarantees(simulate):
-    assert_no_violations("redis", simulate("redis", *range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4)))
-
-
-def test_calls_with_children_keep_the_guarantees(simulate):
-    seeds = range(FIRST_SEED_WITH_CHILDREN, FIRST_SEED_WITH_CHILDREN + 3)
+def test_resumable_calls_keep_the_guarantees(simulate, sample):
+    seeds = sample(range(FIRST_SEED_WITH_STEPS, FIRST_SEED_WITH_STEPS + 4), 2)
     assert_no_violations("redis", simulate("redis", *seeds))
 
 
-def test_a_deploy_that_adds_a_task_keeps_the_guarantees(simulate):
-    reports = simulate("redis", "--logs", *SEEDS_THAT_ADD_A_TASK[:2])
+def test_calls_with_children_keep_the_guarantees(simulate, sample):
+    seeds = sample(range(FIRST_SEED_WITH_CHILDREN, FIRST_SEED_WITH_CHILDREN + 3), 1)
+    assert_no_violations("redis", simulate("redis", *seeds))
+
+
+def test_a_deploy_that_adds_a_task_keeps_the_guarantees(simulate, sample):
+    reports = simulate("redis", "--logs", *sample(SEEDS_THAT_ADD_A_TASK[:2], 1))
     assert_no_violations("redis", reports)
     assert all("postponing the unknown task" in "".join(report["history"]) for report in reports)
 
@@ -184,10 +199,11 @@ def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
     assert_no_violations("sqlite", simulate("sqlite", 417))
 
 
-def test_streams_costs_serializers_and_stored_payloads_keep_the_guarantees(simulate):
-    seeds = [first + n for first in (FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_ENCODINGS) for n in range(2)]
+def test_streams_costs_serializers_and_stored_payloads_keep_the_guarantees(simulate, sample):
+    firsts = (FIRST_SEED_WITH_STREAMS, FIRST_SEED_WITH_ENCODINGS)
+    seeds = [first + n for first in firsts for n in sample(range(2), 1)]
     # In 618, the first worker crashes, and its resumable task is moved.
-    assert_no_violations("redis", simulate("redis", *seeds, *SEEDS_WITH_PAYLOADS[:2], 618))
+    assert_no_violations("redis", simulate("redis", *seeds, *sample(SEEDS_WITH_PAYLOADS[:2], 1), 618))
 
 
 @pytest.mark.full

@@ -394,12 +394,13 @@ def view(shop: Shop) -> None:
 
 
 def cells() -> Iterator[Any]:
-    """Yield every cell. CI runs each action on each kind of call once, in a state and on a broker that vary."""
+    """Yield every cell. CI runs each action on every other kind of call, in a state and on a broker that vary."""
     for row, (name, (_, states)) in enumerate(ACTIONS.items()):
         settings = list(product(states, ("sqlite", "redis")))
         for column, kind in enumerate(KINDS):
+            sampled = settings[(row + 3 * (column // 2)) % len(settings)] if (row + column) % 2 else None
             for state, broker in settings:
-                is_in_ci = (state, broker) == settings[(row + 3 * column) % len(settings)]
+                is_in_ci = (state, broker) == sampled
                 yield pytest.param(broker, name, state, kind, marks=() if is_in_ci else pytest.mark.full)
 
 
@@ -410,6 +411,8 @@ def test_action_works_or_is_refused(broker, name, state, kind, redis_server, req
     brokers = ["sqlite:///broker.db?durability=relaxed", redis_server.database(13)]
     relax_timeouts(monkeypatch)
     monkeypatch.setattr("celeriac.control.actions.workflows._HISTORY_LAG_S", 0)
+    # `check` would search all of pytest's objects for the application's connections, which takes seconds.
+    monkeypatch.setattr("celeriac.executors.fork_hazards.find_shared_connections", list)
     monkeypatch.setenv("CONSOLE_AUTH", "ann:word-1,vic:word-2")
     monkeypatch.setenv("SHOP_KEYS", new_key())
     monkeypatch.setattr(sys, "path", [*sys.path])

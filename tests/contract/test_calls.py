@@ -353,6 +353,9 @@ def drain_with_deadlock_checks(shop, *results) -> None:
     raise AssertionError("they wait for ever")
 
 
+@pytest.mark.full(
+    except_for=["siblings-unique-redis", "diamond-key-redis", "caller-key-redis", "caller-unique-redis"]
+)
 @on_one_store
 @pytest.mark.parametrize(
     "policy", [Policy(unique=Unique()), Policy(concurrency=1, key="page")], ids=["unique", "key"]

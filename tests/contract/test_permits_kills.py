@@ -89,7 +89,7 @@ def hold_and_kill(url: str, folder: Path, operations: int, lease: timedelta) -> 
     return kills
 
 
-@pytest.mark.full(except_for=["sqlite", "redis", "postgres"])
+@pytest.mark.full(except_for=["redis", "postgres"])
 @pytest.mark.slow
 def test_no_limit_is_broken_by_a_few_kills(coordination_url: str, tmp_path: Path) -> None:
     hold_and_kill(coordination_url, tmp_path, 200, LEASE)

@@ -81,6 +81,7 @@ def test_queues_are_served_in_the_configured_order(location, strategy, expected,
     assert "".join(queue for queue, _, _ in received) == expected
 
 
+@pytest.mark.full(except_for=["steps1-sorted-0", "steps0-round_robin-1", "steps1-round_robin-0"])
 @pytest.mark.parametrize("prefetch", [1, 7, 0])
 @pytest.mark.parametrize("strategy", ["sorted", "round_robin"])
 @pytest.mark.parametrize("steps", [[0, 3, 6, 9], list(range(10))])

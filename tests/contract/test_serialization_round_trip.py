@@ -96,6 +96,7 @@ def as_read(value: Any, serializer: str) -> Any:
     return loads(body, content_type, encoding, accept={content_type})
 
 
+@pytest.mark.full(except_for=["redis", "rabbitmq", "postgres", "sqs"])
 @pytest.mark.slow
 def test_broker_accepts_the_maximum_size_and_rejects_more(app: Celery, queue: Queue) -> None:
     most = app.amqp.max_size_bytes

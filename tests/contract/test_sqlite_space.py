@@ -56,6 +56,7 @@ def test_broker_file_shrinks_after_a_backlog(
     eventually(lambda: _size(tmp_path / "broker.db") < 12 * MB, within=60)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_broker_file_shrinks_while_in_use(
     broker: Any, tmp_path: Path, eventually: Callable[..., Any], time_budget

@@ -178,6 +178,7 @@ def counting_postgres():
         yield server.new_database()
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_postgres_statements_do_not_read_the_backlog(counting_postgres, open_workload, monkeypatch):
     url = f"{counting_postgres}?schema=public"

@@ -108,6 +108,7 @@ def main() -> int:
             command = [sys.executable, "-m", "simulation", *sys.argv[1:], f"--url={url}"]
             return subprocess.run(command, env={**os.environ, "PYTHONHASHSEED": "0"}, check=False).returncode
 
+    gc.disable()  # the imports create many objects and no garbage
     scheduler.install()
     from simulation import faults
 

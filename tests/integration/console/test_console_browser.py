@@ -62,7 +62,7 @@ SHOW_PAGE = """path => {
   document.getElementById("page").replaceChildren();
   return window.poll();
 }"""
-#: Each width, and the colour scheme in which axe checks it.
+#: Each width, and the colour scheme in which axe checks it. CI leaves out the first.
 VIEWS = ((1280, "light"), (390, "dark"), (320, None))
 PAGE_FAULTS = Path(__file__).with_name("page_faults.js").read_text()
 
@@ -212,6 +212,7 @@ def test_page_becomes_live_when_a_script_loads_late(site: Site, browser: Browser
     page.get_by_text("1 dead task in 1 group.").wait_for()
 
 
+@pytest.mark.full
 def test_live_update_waits_while_text_is_selected(site: Site, browser: Browser) -> None:
     page = open_page(browser, f"{site.url}/failures")
     assert summary(page) == "There are no dead tasks."
@@ -273,6 +274,7 @@ def test_selected_rows_are_cancelled(site: Site, browser: Browser) -> None:
         assert [name for name in "abc" if view.find(f"task-{name}")] == ["b"]
 
 
+@pytest.mark.full
 def test_typed_time_is_in_the_browsers_zone(site: Site, browser: Browser) -> None:
     page = open_page(browser, f"{site.url}/queues", zone="Pacific/Chatham")
     typed = page.evaluate("new Date(Date.now() + 6 * 3600e3).toTimeString().slice(0, 5)")
@@ -317,7 +319,9 @@ def test_no_page_is_wider_than_its_window_and_hostile_text_runs_nothing(
 
 
 @pytest.mark.timeout(900)
-def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: Browser) -> None:
+def test_every_page_is_accessible_and_fits_a_phone(
+    busy: BusyConsole, browser: Browser, is_full_run: bool
+) -> None:
     from axe_playwright_python.base import AXE_SCRIPT
 
     page = open_page(browser, busy.url)
@@ -327,7 +331,7 @@ def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: B
     for path in [*busy.paths, "/nowhere"]:
         page.evaluate(SHOW_PAGE, path)
         assert page.locator("h1").count() == 1, path
-        for width, scheme in VIEWS:
+        for width, scheme in VIEWS if is_full_run else VIEWS[1:]:
             page.set_viewport_size({"width": width, "height": 844})
             page.emulate_media(color_scheme=scheme)
             found = page.evaluate(PAGE_FAULTS, {"runsAxe": scheme is not None})
@@ -335,6 +339,7 @@ def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: B
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.full
 def test_phone_shows_a_long_list_in_parts_and_selects_only_what_it_shows(
     site: Site, browser: Browser
 ) -> None:
@@ -352,6 +357,7 @@ def test_phone_shows_a_long_list_in_parts_and_selects_only_what_it_shows(
     assert page.locator("[name=ids]:checked").count() == 20
 
 
+@pytest.mark.full
 def test_confirmation_works_by_keyboard(site: Site, browser: Browser) -> None:
     page = open_page(browser, f"{site.url}/queues", width=390)
 
@@ -375,6 +381,7 @@ def test_confirmation_works_by_keyboard(site: Site, browser: Browser) -> None:
     refresh_until(page, "paused until")
 
 
+@pytest.mark.full
 def test_live_update_keeps_the_focus_and_what_is_open(site: Site, browser: Browser) -> None:
     site.add_dead_task(5)
     page = open_page(browser, f"{site.url}/tasks?state=dead")
@@ -393,6 +400,7 @@ def test_live_update_keeps_the_focus_and_what_is_open(site: Site, browser: Brows
     assert page.locator("main:focus").count() == 1
 
 
+@pytest.mark.full
 def test_live_update_keeps_the_place_in_a_long_traceback(site: Site, browser: Browser) -> None:
     keep(site.plan, letter(1, traceback=TRACEBACK * 30))
     page = open_page(browser, f"{site.url}/failures")

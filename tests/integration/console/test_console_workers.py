@@ -94,6 +94,7 @@ def act(client, path, **fields):
     return eventually(attempt)[0]
 
 
+@pytest.mark.full
 def test_worker_list_shows_slots_memory_and_draining(project):
     shop = project(plan=PLAN.replace('"prefork"', '"threads"'), tasks=TASKS)
     worker = shop.start_celeriac("worker", "web")

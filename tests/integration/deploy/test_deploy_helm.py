@@ -127,6 +127,7 @@ def test_chart_matches_render_kubernetes(plan: Plan) -> None:
     assert templated(chart_of(plan), plan) == rendered(plan)
 
 
+@pytest.mark.full(except_for=["production"])
 @pytest.mark.parametrize("environment", ["production", "staging"])
 def test_environment_values_match_the_plan_with_that_environment(plan: Plan, environment: str) -> None:
     assert plan.source is not None
@@ -204,6 +205,7 @@ def test_helm_test_pod_runs_celeriac_queues(plan: Plan) -> None:
     kubernetes_validate.validate(pod, "1.37", strict=True)
 
 
+@pytest.mark.full(except_for=["image=-image: Does not match pattern"])
 @pytest.mark.parametrize(
     ("setting", "said"),
     [

@@ -105,7 +105,7 @@ every = "1h"
     ],
     ids=["sqlite", "redis", "rabbitmq"],
 )
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_compose_accepts_the_file_and_requires_passwords(
     project: Callable[..., Project], broker: str, password: dict[str, str]
 ) -> None:
@@ -174,7 +174,7 @@ def start_unit(shop: Project, file: Path, instance: str = "1") -> Running:
 @pytest.mark.parametrize(
     "name", ["shop-web@.service", "shop-recorder.service", "shop-beat.service", "shop-metrics.service"]
 )
-@pytest.mark.full(except_for=["shop-recorder.service", "shop-beat.service"])
+@pytest.mark.full(except_for=["shop-beat.service"])
 def test_every_unit_starts_and_notifies_readiness(shop: Project, notified: Notified, name: str) -> None:
     file = rendered(shop, "systemd") / name
     assert unit_line(file, "Type") == "notify"
@@ -215,6 +215,7 @@ def test_task_of_a_killed_unit_runs_again(
     assert (shop.folder / "held").read_text() == "once\nonce\n"
 
 
+@pytest.mark.full
 def test_unit_logs_json_lines(shop: Project, notified: Notified) -> None:
     running = start_unit(shop, rendered(shop, "systemd") / "shop-metrics.service")
     notified.wait()

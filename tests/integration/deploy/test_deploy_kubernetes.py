@@ -63,7 +63,7 @@ def pods(objects: list[Any]) -> Iterator[tuple[str, Any]]:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.full(except_for=["1.30", "1.37"])
+@pytest.mark.full(except_for=["1.30"])
 def test_every_object_matches_the_kubernetes_schema(project: Path, version: str) -> None:
     checked = 0
     for each in kustomize(project / "base"):
@@ -72,6 +72,7 @@ def test_every_object_matches_the_kubernetes_schema(project: Path, version: str)
     assert checked == 14
 
 
+@pytest.mark.full(except_for=["production"])
 @pytest.mark.parametrize("environment", ["production", "staging"])
 def test_overlay_matches_the_plan_with_that_environment(plan: Plan, project: Path, environment: str) -> None:
     assert plan.source is not None

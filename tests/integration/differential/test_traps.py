@@ -126,6 +126,7 @@ def shop(request, tmp_path_factory, postgres_server):
         yield shop.start()
 
 
+@pytest.mark.full(except_for=["processes"])
 def test_sqlalchemy_pool_is_not_shared_and_safe_connections_cause_no_warning(shop):
     assert shop.run("sessions")["result"] == {"shared": shop.is_stock or not shop.forks, "price": 7}
     assert "PLAN-34" not in shop.worker.log
@@ -183,7 +184,7 @@ def test_unreadable_state_is_refused(shop):
         assert "RESULT-038" in str(shop.run("store", ["page", 1], None)["result"])
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 @pytest.mark.parametrize("system", ["stock", "prefork", "processes"])
 def test_other_connections_are_named(system, tmp_path, postgres_url):
     with open_shop(tmp_path, system, DATABASE=postgres_url, HOLDS_CONNECTIONS="1") as shop:
@@ -201,7 +202,7 @@ def test_other_connections_are_named(system, tmp_path, postgres_url):
             assert named == (set() if shop.is_stock else expected)
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("system", ["stock", "processes", "prefork", "threads"])
 def test_model_with_openmp_threads_is_recognized(system, tmp_path):
     with open_shop(tmp_path, system, MODEL, OMP_NUM_THREADS="2") as shop:
@@ -238,6 +239,7 @@ def test_model_how_to_serves_a_real_model(project):
     assert "PLAN-" not in worker.log + shop.celeriac("check").stderr
 
 
+@pytest.mark.full(except_for=["prefork"])
 @pytest.mark.parametrize("system", ["stock", "prefork"])
 def test_sigterm_to_the_process_group_lets_tasks_finish(system, tmp_path, postgres_url):
     with open_shop(tmp_path, system, DATABASE=postgres_url) as shop:

@@ -159,6 +159,7 @@ def test_healthy_system_with_beat_on_redis_has_no_findings(project, tmp_path: Pa
         wait_for_findings(shop, [])
 
 
+@pytest.mark.full(except_for=["refuses"])
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["refuses", "frozen"])
 def test_unreachable_broker_is_reported_once(project, tmp_path: Path, is_frozen: bool, time_budget) -> None:
     (tmp_path / "redis").mkdir()
@@ -184,6 +185,7 @@ def test_active_fast_paths_are_listed(project) -> None:
     assert f"active fast paths: {', '.join(active)}\n" in shop.celeriac("doctor").stdout
 
 
+@pytest.mark.full
 def test_queue_without_a_worker_is_reported_until_one_starts(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     shop.celeriac("send", "shop.add", "1", "2", "--queue", "low")
@@ -209,6 +211,7 @@ def test_tasks_held_by_a_dead_worker_are_reported_until_requeued(project) -> Non
     eventually(lambda: "tasks-held" not in names(asked(shop)), every=0.2)
 
 
+@pytest.mark.full
 def test_a_worker_that_was_stopped_by_a_signal_is_found(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     worker = start_worker(shop, "web")
@@ -320,6 +323,7 @@ def test_redis_settings_that_can_lose_tasks_are_reported(project, tmp_path: Path
         assert "the last snapshot of Redis failed" in finding(shop, "redis-save-fails", *rules)["message"]
 
 
+@pytest.mark.full
 def test_redis_that_a_slow_script_keeps_blocking_is_trouble(project, tmp_path: Path) -> None:
     script = "local from = redis.call('TIME')[1] repeat until redis.call('TIME')[1] - from >= 2"
     with running_redis(tmp_path) as server, Redis.from_url(server.url) as client:

@@ -259,6 +259,7 @@ USE_TZ = True
 """
 
 
+@pytest.mark.full
 def test_djangos_async_orm_works_and_its_results_are_stored_in_it(project: Callable[..., Project]) -> None:
     pytest.importorskip("django")
     plan = PLAN.replace("imports =", 'results = "django-db"\nimports =')
@@ -295,6 +296,7 @@ async def push(url):
 """
 
 
+@pytest.mark.full
 def test_httpx_and_async_redis_work(project: Callable[..., Project], redis_server: RedisServer) -> None:
     redis_server.flush()
     shop = project(plan=PLAN, tasks=CLIENT_TASKS)

@@ -144,6 +144,7 @@ def test_worker_starts_at_its_concurrency_and_keeps_its_range(
     eventually(lambda: shop.noted() == list(range(10)))
 
 
+@pytest.mark.full
 def test_worker_warns_when_a_variable_disables_autoscaling(project: Callable[..., Project]) -> None:
     plan = PLAN.format(broker="sqlite:///broker.db")
     shop = project(plan=plan, tasks=TASKS, environ={"CELERY_CONCURRENCY": "2"})
@@ -151,6 +152,7 @@ def test_worker_warns_when_a_variable_disables_autoscaling(project: Callable[...
     assert "of pool web (1 to 4)" in log
 
 
+@pytest.mark.full
 def test_prefetch_follows_the_current_number_of_slots(
     project: Callable[..., Project], eventually: Eventually
 ) -> None:

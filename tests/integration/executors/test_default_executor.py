@@ -336,6 +336,7 @@ def test_process_that_a_task_forks_exits_instead_of_continuing_as_the_slot(proje
     assert "child exited with 3" in made.celeriac("send", "shop.fork", "--wait").stdout
 
 
+@pytest.mark.full
 def test_sighup_restarts_a_worker_that_was_started_as_a_module(project):
     plan = PLAN.format(broker="sqlite:///broker.db", lease_s=10).replace("shop_tasks", "tasks")
     made = project(plan=plan, tasks=None)

@@ -110,6 +110,7 @@ def health(shop, *, ready=False):
     return probe.check_workers(str(shop.folder), None, 600, ready=ready)[1]
 
 
+@pytest.mark.full(except_for=["prefork"])
 @executors("prefork", "threads", "gevent", "eventlet", full=["processes", "solo", "asyncio"])
 def test_async_tasks_share_a_module_level_client(start, redis_server, executor):
     shop, _, app = start(executor, CACHE_URL=redis_server.database(0))
@@ -166,12 +167,14 @@ def test_remapped_sigterm_cancels_tasks_after_the_grace_period(start, executor):
     assert result.get(60) == "finished"
 
 
+@pytest.mark.full
 def test_worker_warns_about_a_decorator_limit_that_it_cannot_enforce(start):
     shop, worker, _ = start("threads")
     assert 'PLAN-244 pool "web" ignores the time_limit of shop.hang' in shop.celeriac("check").stderr
     worker.wait_for_log("ignores the time_limit of shop.hang")
 
 
+@pytest.mark.full
 @executors("processes", full=["prefork", "threads", "solo", "gevent", "eventlet", "asyncio"])
 def test_probe_fails_when_a_background_loop_dies(start, executor):
     shop, _, app = start(executor)

@@ -350,6 +350,7 @@ Connection.parts, Connection.send_offset = 0, send_and_quit
 """
 
 
+@pytest.mark.full(except_for=["header"])
 @pytest.mark.parametrize(("size", "parts"), [(1, 1), (5_000_000, 2)], ids=["header", "full-pipe"])
 def test_cold_shutdown_ends_although_a_prefork_child_has_half_a_task(project, tmp_path, size, parts):
     with running_redis(tmp_path) as redis:

@@ -162,6 +162,7 @@ def require(shop, *executors):
         pytest.skip(f"does not apply to {shop.executor}")
 
 
+@pytest.mark.full(except_for=["processes"])
 def test_hard_time_limit_ends_the_commands_of_the_task(shop):
     require(shop, "processes", "prefork", "asyncio", "gevent")
     key, _ = shop.start("convert", time_limit=3)
@@ -170,6 +171,7 @@ def test_hard_time_limit_ends_the_commands_of_the_task(shop):
     assert is_running(daemon)
 
 
+@pytest.mark.full(except_for=["asyncio-True"])
 @pytest.mark.parametrize("catches", [pytest.param(False, marks=pytest.mark.full), True])
 def test_soft_time_limit_ends_only_the_commands_of_that_task(shop, catches):
     require(shop, "processes", "prefork", "asyncio")

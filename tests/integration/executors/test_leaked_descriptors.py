@@ -48,7 +48,7 @@ assert run(1000) != run(0) == run(0)
 """
 
 
-@pytest.mark.full(except_for=("processes-redis", "prefork-sqlite"))
+@pytest.mark.full(except_for=["processes-redis"])
 @pytest.mark.parametrize("server", ["redis", "sqlite"])
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 def test_process_without_descriptors_stores_its_outcome_and_is_replaced(

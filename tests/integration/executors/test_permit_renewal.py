@@ -136,7 +136,7 @@ def test_task_that_holds_the_gil_keeps_its_permit(project, store, executor):
     assert len(shop.notes("first started")) == 1
 
 
-@pytest.mark.full(except_for=["processes", "asyncio"])
+@pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "gevent", "eventlet", "asyncio"])
 def test_task_is_stopped_and_requeued_uncounted_when_its_permit_cannot_be_renewed(project, store, executor):
     shop = Shop(project, store, executor)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from celery import Celery
 
 import celeriac
@@ -46,6 +47,7 @@ queue = "heavy"
 """
 
 
+@pytest.mark.full
 def test_a_pools_own_app_runs_its_workers(project):
     made = project(plan=PLAN)
     made.write("proj.py", APPS)

@@ -156,7 +156,7 @@ def test_task_fails_if_its_slot_dies_between_the_early_ack_and_the_start(own_sho
     assert not own_shop.runs("early_stall")
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_pool_raises_a_soft_limit_on_open_files_that_is_too_low(own_shop: Shop) -> None:
     limit = "import resource\nresource.setrlimit(resource.RLIMIT_NOFILE, (30, 1024))\n"
     own_shop.project.write("shop_tasks.py", TASKS + limit)
@@ -164,6 +164,7 @@ def test_pool_raises_a_soft_limit_on_open_files_that_is_too_low(own_shop: Shop) 
     assert own_shop.ask("out = end(t.add.delay(1, 2))") == 3
 
 
+@pytest.mark.full
 def test_replacement_slot_keeps_no_copy_of_the_sockets_that_the_parent_watches(project, redis_server) -> None:
     """After a restart of Redis, such a copy would make the parent's event loop spin."""
     shop = Shop(project(plan=PLAN, tasks=TASKS, environ={"SHOP_BROKER": redis_server.database(12)})).start()
@@ -295,7 +296,7 @@ def test_slots_are_recycled_at_their_task_and_memory_limits(own_shop: Shop) -> N
     assert "Traceback" not in own_shop.worker.log
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_prefetched_tasks_do_not_exceed_max_tasks_per_child(own_shop: Shop) -> None:
     path = own_shop.folder / "celeriac.toml"
     path.write_text(
@@ -401,7 +402,7 @@ out = [len(told(quiet))]
 """
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_slots_send_events_only_while_events_are_enabled(own_shop: Shop) -> None:
     own_shop.start()
     assert own_shop.ask(TELL) == [0]

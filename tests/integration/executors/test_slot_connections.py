@@ -126,6 +126,7 @@ def look(self):
 """
 
 
+@pytest.mark.full
 def test_prefork_child_closes_its_idle_connection_without_a_thread(broker, project):
     shop = project(plan=PREFORK_PLAN, tasks=THREAD_TASKS, environ={"BROKER": broker})
     worker = shop.start_celeriac("worker", "web")

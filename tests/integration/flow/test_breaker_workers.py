@@ -213,6 +213,7 @@ def test_deferred_task_holds_no_slot_and_reset_closes_the_breaker(shop, service)
     assert app.send_task("shop.call").get(timeout=60) == "fine 0"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("policy", "is_there"), [('breaker = { name = "b" }', True), ("", False)])
 def test_store_driver_is_preloaded_only_if_the_plan_has_a_breaker(project, policy, is_there):
     shop = project(

@@ -156,6 +156,7 @@ answer["makemigrations"] = call_command("makemigrations", "celeriac", check=True
     assert site.worker.stop() == 0
 
 
+@pytest.mark.full
 def test_long_lists_are_paginated_and_a_corrupt_store_is_reported(project):
     made = DjangoSite(project())
     made.migrate()

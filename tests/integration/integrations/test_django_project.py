@@ -28,6 +28,7 @@ def site(project):
     return make
 
 
+@pytest.mark.full
 def test_a_site_without_a_celery_app_gets_one_that_follows_the_plan(site):
     asked = site().ask(
         "from celery import current_app as app\n"

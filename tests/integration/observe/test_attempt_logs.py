@@ -134,7 +134,7 @@ def said(log):
 @pytest.mark.parametrize(
     "executor", ["processes", "prefork", "threads", "gevent", "eventlet", "asyncio", "solo"]
 )
-@pytest.mark.full(except_for=["processes", "asyncio"])
+@pytest.mark.full(except_for=["processes"])
 def test_every_attempt_keeps_its_own_log(project, monkeypatch, executor):
     monkeypatch.setenv("SHOP_KEYS", KEY)
     shop = Shop(project, executor)

@@ -244,6 +244,7 @@ auth = "${{FLOWER_BASIC_AUTH:-}}"
     eventually(lambda: Site(port).status("/workers") == 200, within=60)
 
 
+@pytest.mark.full
 def test_flower_shows_queue_lengths_on_redis_cluster(project, redis_cluster):
     port = free_port()
     plan = PLAN.format(broker=redis_cluster.space(), port=port, heavy_port=free_port())

@@ -117,7 +117,7 @@ def test_a_plan_with_records_keeps_every_run_of_its_workers(shop, runs, eventual
     assert up.stop(within=60.0) == 0
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_task_that_finishes_during_shutdown_is_recorded(shop, runs, eventually):
     recorder = shop.start_celeriac("recorder")
     eventually(lambda: _listens(shop), within=60.0)

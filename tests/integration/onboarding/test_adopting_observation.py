@@ -88,6 +88,7 @@ def test_queues_are_listed_although_workers_reply_with_pickle(project, redis_ser
     assert {queue["name"]: queue["consumers"] for queue in status["queues"]}["mail"] is None
 
 
+@pytest.mark.full
 def test_rabbitmq_queues_are_named_by_the_workers(project, rabbitmq_server, tmp_path):
     url = rabbitmq_server.new_vhost()
     shop = project(plan=None, tasks=None, environ={"XDG_STATE_HOME": str(tmp_path / "state")})

@@ -115,6 +115,7 @@ def test_a_plain_module_keeps_routes_limits_and_its_secret(place):
     assert "ADOPT-104" not in codes(said)
 
 
+@pytest.mark.full
 def test_settings_of_a_celeryconfig_module_are_preserved(place):
     place.write("jobs/__init__.py", "")
     place.write("jobs/celeryconfig.py", CONFIGURED)
@@ -371,6 +372,7 @@ app.conf.beat_schedule = {
 """
 
 
+@pytest.mark.full
 def test_workers_stay_on_prefork_and_values_that_change_by_themselves_are_no_difference(place):
     place.write("tasks.py", MINIMAL + UNSTEADY)
     place.write(

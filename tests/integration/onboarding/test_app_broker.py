@@ -180,6 +180,7 @@ def test_current_app_proxy_is_adopted_as_its_app(tmp_path):
     assert runtime_of(app).plan.broker == "memory://"
 
 
+@pytest.mark.full
 def test_project_built_on_current_app_is_adopted(project):
     shop = project(plan=None, tasks=None)
     shop.write(

@@ -78,6 +78,7 @@ def test_worker_startup_failure_shows_its_output(stage_on):
     assert "no_such_module" in caught.value.message
 
 
+@pytest.mark.full
 def test_retry_step_fails_if_the_task_is_not_retried(stage_on):
     """The step compares the service's call count with the records, so a false claim cannot pass."""
     session = stage_on(

@@ -164,6 +164,7 @@ def test_missing_lifespan_raises_a_coded_error():
         client.post("/add")
 
 
+@pytest.mark.full
 def test_program_run_by_up_uses_the_workers_broker(project):
     made = project(tasks=TASKS)
     (made.folder / "celeriac.toml").rename(made.folder / "shop.toml")

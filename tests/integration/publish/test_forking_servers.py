@@ -49,6 +49,7 @@ def gunicorn(address):
     return "-m", "gunicorn", "--preload", f"--workers={PROCESSES}", f"--bind={address}", "--timeout=0", "web"
 
 
+@pytest.mark.full(except_for=["gunicorn-redis", "uwsgi-sqlite"])
 @pytest.mark.parametrize(
     ("server", "stores"),
     [

@@ -276,6 +276,14 @@ def _commit_and_die(database: str, folder: Path, broker: str, when: str) -> None
         os._exit(1)
 
 
+@pytest.mark.full(
+    except_for=[
+        "postgresql-after sending-redis",
+        "postgresql-after the commit-redis",
+        "sqlite-after sending-sqlite",
+        "sqlite-after the commit-sqlite",
+    ]
+)
 @pytest.mark.parametrize("kind", ["redis", "sqlite"])
 @pytest.mark.parametrize("when", ["after the commit", "after sending"])
 def test_killed_process_neither_loses_nor_duplicates_tasks(
@@ -292,6 +300,7 @@ def test_killed_process_neither_loses_nor_duplicates_tasks(
     assert (_rows(engine), _ready(app)) == (0, 5)
 
 
+@pytest.mark.full(except_for=["postgresql"])
 def test_worker_sends_the_rows_of_a_killed_process(
     database: str, engine: Engine, project: Callable[..., Any]
 ) -> None:

@@ -69,7 +69,7 @@ def _postgres_settings(server: Any) -> str:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", ["broker", "postgresql", "sqlite"])
-@pytest.mark.full(except_for=["broker", "postgresql"])
+@pytest.mark.full(except_for=["postgresql"])
 def test_tasks_are_sent_with_a_transaction_of_django(project: Any, request: Any, kind: str) -> None:
     settings = "" if kind == "sqlite" else _postgres_settings(request.getfixturevalue("postgres_server"))
     if kind == "broker":

@@ -76,7 +76,7 @@ def _sent_in_steps(redis: Redis, send: Any) -> int:
 
 
 @pytest.mark.parametrize("kind", ["send_many", "group", "chord", "chunks", "chain in a group", "nested"])
-@pytest.mark.full(except_for=["send_many", "group", "chord", "nested"])
+@pytest.mark.full(except_for=["send_many", "group"])
 def test_two_thousand_tasks_take_a_few_round_trips(redis_app: Celery, redis: Redis, kind: str) -> None:
     add, total = redis_app.tasks["many.add"], redis_app.tasks["many.total"]
     sends = {

@@ -391,6 +391,7 @@ def flaky(self):
 """
 
 
+@pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["prefork", "threads", "processes"])
 def test_task_waits_until_its_retry_can_be_published(project, eventually, executor: str) -> None:
     plan = f"""

@@ -219,7 +219,7 @@ def test_task_with_an_unstorable_result_fails_and_is_not_poison(shops):
 
 
 @pytest.mark.parametrize("how", ["kill", "_exit", "segfault"])
-@pytest.mark.full(except_for=["kill", "_exit"])
+@pytest.mark.full(except_for=["kill"])
 def test_a_task_that_kills_its_process_runs_as_often_as_the_plan_allows_and_is_poison(shops, how):
     shop = shops["prefork"]
     sent = shop.send("shop.die", how, how, link_error=shop.app.signature("shop.note"))

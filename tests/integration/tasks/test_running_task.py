@@ -39,6 +39,7 @@ def wait_for_more():
 """
 
 
+@pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["prefork", "processes", "threads"])
 def test_why_shows_the_progress_log_and_stack_of_a_running_task(
     project: Callable[..., Project], executor: str

@@ -168,6 +168,7 @@ def test_poison_task_becomes_a_dead_letter_on_redis(shop, redis_server: RedisSer
     assert worker.is_running()
 
 
+@pytest.mark.full
 def test_a_pool_whose_processes_are_spawned_runs_tasks_under_their_policies(shop):
     shop = shop(conf='worker_pool_start_method="spawn"')
     shop.start()

@@ -114,6 +114,7 @@ def test_positional_option_is_refused():
         celeriac.task("shop.add")
 
 
+@pytest.mark.full
 def test_initialized_project_runs_tasks_that_are_sent_from_python(project):
     shop = project(plan=None, tasks=None)
     assert "celeriac.toml and tasks.py" in shop.celeriac("init").stdout

@@ -272,7 +272,8 @@ def shop(pytester):
 
 
 def run(pytester, *arguments):
-    return pytester.runpytest_subprocess("-p", "no:cacheprovider", *arguments, timeout=280)
+    unused = (f"-pno:{name}" for name in ("cacheprovider", "schemathesis", "hypothesispytest", "xdist"))
+    return pytester.runpytest_subprocess(*unused, *arguments, timeout=280)
 
 
 def test_tasks_run_inline_and_can_be_asserted_on(shop):

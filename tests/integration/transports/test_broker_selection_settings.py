@@ -27,6 +27,7 @@ def url(tmp_path):
         yield server.url
 
 
+@pytest.mark.full
 def test_app_and_commands_select_a_broker_whose_password_is_set_in_code(project, url):
     shop = project(plan=PLAN.format(url=url), tasks=APP)
 

@@ -118,6 +118,7 @@ def test_why_finds_a_running_task_on_rabbitmq(rabbitmq_server, project):
     assert "set task_send_sent_event = true" in unknown.stdout
 
 
+@pytest.mark.full
 def test_management_api_provides_the_unacked_count(rabbitmq_server, project):
     plan = PLAN.replace("[celeriac]\n", '[celeriac]\nbroker_api = "${SHOP_API}"\n')
     environ = {"SHOP_BROKER": rabbitmq_server.new_vhost(), "SHOP_API": rabbitmq_server.api}

@@ -19,7 +19,7 @@ from servers.waiting import eventually
 pytestmark = pytest.mark.timeout(600)
 
 
-@pytest.mark.full(except_for=["sqlite-processes", "rabbitmq-prefork"])
+@pytest.mark.full(except_for=["sqlite-processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "asyncio"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_neighbours_of_a_task_that_kills_the_worker_succeed(project, request, broker, executor):
@@ -65,7 +65,7 @@ def test_nothing_starts_beside_a_last_attempt(project, request, broker, executor
     assert [unlucky.get(60), shop.send("work", "afterwards").get(60)] == ["unlucky", "afterwards"]
 
 
-@pytest.mark.full(except_for=["rabbitmq-processes", "rabbitmq-eventlet"])
+@pytest.mark.full(except_for=["rabbitmq-processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "eventlet"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, executor):

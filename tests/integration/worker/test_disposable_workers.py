@@ -116,6 +116,7 @@ def stop_timeouts(rendered):
     return {path: int(found[1]) for path, _, text in files if (found := re.search(pattern, text))}
 
 
+@pytest.mark.full
 def test_render_follows_the_time_limits_in_code_in_each_environment(project):
     tasks = TASKS.replace('name="shop.add"', 'name="shop.add", time_limit=1200') + "print('imported')\n"
     done = project(plan=ROUTED, tasks=tasks).celeriac("render", "kubernetes")
@@ -126,7 +127,7 @@ def test_render_follows_the_time_limits_in_code_in_each_environment(project):
     assert timeouts["overlays/small/shop-web-deployment.yaml"] == 2405
 
 
-@pytest.mark.full(except_for=["own app"])
+@pytest.mark.full
 @pytest.mark.parametrize(
     "code",
     [
@@ -145,6 +146,7 @@ def test_render_follows_the_time_limits_of_a_pools_own_app(project, code):
     assert (timeouts["shop-web@.service"], timeouts["shop-slow@.service"]) == (65, 605)
 
 
+@pytest.mark.full(except_for=["import absent_package-absent_package"])
 @pytest.mark.parametrize(
     ("code", "reason"), [("import absent_package", "absent_package"), ("raise SystemExit(3)", "exit code 3")]
 )
@@ -155,6 +157,7 @@ def test_render_warns_if_it_cannot_import_the_app(project, code, reason):
     assert stop_timeouts(done.stdout)["shop-slow@.service"] == 65
 
 
+@pytest.mark.full
 def test_unreachable_state_database_fails_the_helm_test_and_shows_in_the_metrics(project):
     port = free_port()
     shop = project(plan=f'{PLAN}[metrics]\naddress = "127.0.0.1:{port}"\n', tasks=TASKS)

@@ -37,6 +37,7 @@ def shop(project):
     )
 
 
+@pytest.mark.full
 def test_a_worker_waits_until_a_server_listens_and_another_is_healthy(shop):
     statuses = [503, 503, 200]
 

@@ -227,7 +227,7 @@ def make(tmp_path: Path) -> Iterator[Callable[..., Shop]]:
 
 
 @pytest.mark.parametrize("executor", ["prefork", "asyncio", "processes", "threads"])
-@pytest.mark.full(except_for=["sqlite-asyncio", "redis-processes"])
+@pytest.mark.full(except_for=["redis-processes"])
 def test_canvases_retries_and_delays_work_with_encrypted_tasks(
     make: Callable[..., Shop], broker: str, executor: str
 ):
@@ -323,7 +323,7 @@ def test_tampered_message_becomes_a_dead_letter_and_never_runs(make: Callable[..
     assert shop.ran() == ["add 1 2"]
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_encrypted_dead_letter_can_be_shown_edited_and_replayed(make: Callable[..., Shop], broker: str):
     shop = make(broker).open()
     shop.send("(price.s('x') | add.s(1)).apply_async()")

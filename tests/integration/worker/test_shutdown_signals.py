@@ -80,7 +80,7 @@ SEQUENCES = ("SIGTERM", "SIGQUIT", "SIGTERM SIGQUIT", "SIGINT SIGINT")
 SHORT_TASKS = 60
 
 
-@pytest.mark.full(except_for=["0-processes", "2-prefork"])
+@pytest.mark.full(except_for=["0-processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio"])
 @pytest.mark.parametrize("seed", range(8))
 def test_signal_at_a_random_line_while_the_broker_stalls(project, tmp_path, executor, seed):
@@ -151,7 +151,7 @@ def quit_during(shop, task):
     return worker, task_id
 
 
-@pytest.mark.full(except_for=["processes", "solo"])
+@pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
 def test_cold_shutdown_ends_as_soon_as_the_tasks_have_finished(project, tmp_path, executor):
     with running_redis(tmp_path) as redis:

@@ -22,6 +22,7 @@ main()
 """
 
 
+@pytest.mark.full(except_for=["processes"])
 @pytest.mark.parametrize("executor", ["processes", "asyncio"])
 def test_worker_starts_beside_an_env_file_after_celery_was_imported(project, executor):
     shop = project(plan=PLAN.replace('"solo"', f'"{executor}"\nconcurrency = 1'))
@@ -40,6 +41,7 @@ def test_gevent_patches_before_the_env_file_or_the_broker_choice_import_anything
     assert "imported before the patch: []" in worker.wait_for_log(" ready.")
 
 
+@pytest.mark.full
 def test_env_file_with_an_accent_loads_in_an_ascii_locale(project):
     shop = project()
     shop.environ |= {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}

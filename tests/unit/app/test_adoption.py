@@ -104,6 +104,7 @@ def make_app() -> tuple[Celery, Any]:
     return app, export
 
 
+@pytest.mark.full(except_for=["True"])
 @pytest.mark.parametrize("has_plan", [True, False])
 def test_sender_in_another_directory_finds_its_plan_or_warns_and_imports_little(
     tmp_path: Path, has_plan: bool

@@ -110,6 +110,7 @@ def test_env_option_applies_the_environment_overrides(tmp_path, monkeypatch, cap
     assert "web-3" in capsys.readouterr().out
 
 
+@pytest.mark.full
 def test_app_that_reads_the_plan_itself_follows_the_plan_and_env_options(project):
     shop = project(plan='[celeriac]\nbroker = "sqlite:///nearest.db"\n', tasks="")
     shop.write("own_app.py", "import celeriac\napp = celeriac.create_app()\n")

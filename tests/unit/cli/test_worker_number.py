@@ -35,6 +35,7 @@ def worker(tmp_path):
         process.join()
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_each_worker_takes_the_first_number_that_is_free(worker):
     first, number = worker()

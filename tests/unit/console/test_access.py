@@ -132,7 +132,7 @@ def test_arguments_of_a_schedule_are_revealed_with_permission_and_audited(consol
 
 
 @pytest.mark.parametrize("hiding", HIDING_PLANS)
-@pytest.mark.full(except_for=["unrecorded", "redacted", "encrypted"])
+@pytest.mark.full(except_for=["redacted"])
 @pytest.mark.slow
 def test_no_page_shows_hidden_data_to_a_viewer(console, hiding, monkeypatch):
     # The health checks then report the paused key at once.

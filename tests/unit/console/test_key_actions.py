@@ -26,6 +26,7 @@ def test_the_console_keeps_the_spaces_around_a_key(plan, client_of, query):
     assert [run["id"] for run in page["runs"]] == ["task-0001"]
 
 
+@pytest.mark.full(except_for=["discard --yes"])
 @pytest.mark.parametrize("command", ["list --state all", "count", "export", "discard --yes"])
 def test_commands_warn_about_letters_whose_key_is_unknown(plan, command):
     path = plan.folder / "celeriac.toml"

@@ -76,6 +76,7 @@ def test_one_search_finds_every_state(plan, as_role):
         operator.cancel_matching("*", key="")
 
 
+@pytest.mark.full(except_for=["ann-running", "ann-dead"])
 @pytest.mark.parametrize("example", EVERY_STATE)
 def test_a_task_links_to_the_others_with_its_key(as_role, example):
     admin = as_role("admin")
@@ -125,6 +126,7 @@ def test_tasks_whose_key_is_unknown_make_the_search_incomplete(plan, as_role):
     assert "key is unknown" in Operator(app_of(plan)).cancel_matching("*", key=ANN).unseen[0]
 
 
+@pytest.mark.full(except_for=["user-1-with-a-longer-name"])
 @pytest.mark.parametrize("blamed", ["user-1", "user-1-with-a-longer-name"])
 def test_an_incident_links_to_the_calls_of_the_key_that_it_blames(tmp_path, client_of, blamed):
     plan, now = made_in(tmp_path, records=Records(), tasks=TASKS), time.time()
@@ -167,6 +169,7 @@ def test_no_digest_is_stored_without_arguments(console):
     assert (found, '"none"' in gap) == ({}, True)
 
 
+@pytest.mark.full(except_for=['key2-[42, "eu"]'])
 @pytest.mark.parametrize(
     ("key", "typed"), [(42, "42"), ("42", "42"), ((42, "eu"), '[42, "eu"]'), ("x" * 200, "x" * 200)]
 )

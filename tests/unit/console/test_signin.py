@@ -96,6 +96,7 @@ def test_the_first_of_two_tabs_can_finish_signing_in(console):
     assert response.headers["location"] == f"{URL}/queues"
 
 
+@pytest.mark.full(except_for=["@SHOP.example", "group:support"])
 @pytest.mark.parametrize("entry", ["vic@shop.example", "@SHOP.example", "group:support", "*"])
 def test_the_allow_list_admits_viewers(console, entry):
     asked = console(allow=(entry,))

@@ -87,6 +87,7 @@ def test_cancel_removes_a_member_that_is_queued_just_after_the_first_search(cons
     assert client.get("/tasks?state=ready", headers=JSON).json()["runs"] == []
 
 
+@pytest.mark.full(except_for=["encrypted", "unreadable"])
 @pytest.mark.parametrize("form", ["compressed", "encrypted", "unreadable"])
 def test_cancel_finds_a_chain_in_a_group_or_says_that_it_cannot(console, form):
     security = {"security": Security(keys=new_key(), encrypt=True)} if form == "encrypted" else {}

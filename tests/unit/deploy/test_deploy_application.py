@@ -130,6 +130,7 @@ def test_image_pins_imported_packages_that_are_not_declared(tmp_path):
     assert [warning.code for warning in warn_of_undeclared_imports(plan)] == ["PLAN-270"] * 3
 
 
+@pytest.mark.full(except_for=["setup", "included"])
 @pytest.mark.parametrize(
     ("files", "expected"),
     [
@@ -158,6 +159,7 @@ def test_image_installs_declared_dependencies(tmp_path, files, expected):
     assert lines[at - 1 : at + 2] == [*expected, ""]
 
 
+@pytest.mark.full(except_for=["src-files0"])
 @pytest.mark.parametrize(
     ("folder", "files"),
     [

@@ -55,6 +55,7 @@ def test_example_installs_the_extras_of_its_production_plan(folder: Path):
     assert all(needed <= Requirement(line).extras for line in listed if line.startswith("celeriac"))
 
 
+@pytest.mark.full(except_for=["showcase"])
 @pytest.mark.parametrize("example", ["assistant", "cluster", "portfolio", "showcase"])
 def test_example_renders_each_target_of_its_makefile(example: str):
     [targets] = re.findall(r"for target in (.*);", (EXAMPLES / example / "Makefile").read_text())

@@ -50,7 +50,7 @@ def test_unknown_target_is_rejected_with_the_known_ones(assistant):
     assert refused.value.known == tuple(TARGETS)
 
 
-@pytest.mark.full(except_for=["kubernetes"])
+@pytest.mark.full
 @pytest.mark.parametrize("target", ["kubernetes", "prometheus"])
 @pytest.mark.slow
 def test_many_pools_are_rendered_in_seconds(target, time_budget):

@@ -15,6 +15,7 @@ STALLS = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("seed", "detect_every_s"), [(0, 600), *MORE_WEEKS])
 def test_healthy_week_sends_nothing(seed, detect_every_s, monkeypatch):
     records = QuietSystem(seed, {}, monkeypatch).watch(detect_every_s)

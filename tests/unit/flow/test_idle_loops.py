@@ -38,6 +38,7 @@ def test_idle_sweeper_rarely_asks_and_stays_announced(virtual_time, make_shop):
     assert 24 <= len(requests) <= 40
 
 
+@pytest.mark.full(except_for=["batch-0.2-10.2", "batch-7-14.9", "timeout-6-10.2"])
 @pytest.mark.parametrize("sent_at_s", [10.2, 14.9])
 @pytest.mark.parametrize(("kind", "due_s"), [("timeout", 6), ("batch", 0.2), ("batch", 2), ("batch", 7)])
 def test_idle_sweeper_releases_tasks_on_time(virtual_time, make_shop, kind, due_s, sent_at_s):

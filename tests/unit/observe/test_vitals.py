@@ -23,6 +23,7 @@ def leaks_at(sizes_mib, activity=lambda number: number):
     return found
 
 
+@pytest.mark.full(except_for=["10", "1"])
 @pytest.mark.parametrize("mib_per_sample", [10, 1, 0.01])
 def test_steady_growth_is_a_leak_even_after_a_quiet_start_and_beside_large_tasks(mib_per_sample):
     chance = random.Random(1)

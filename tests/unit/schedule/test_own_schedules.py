@@ -36,6 +36,7 @@ START = datetime(2026, 5, 4, 12, 0, tzinfo=UTC).timestamp()
 CLOCK = Clock(lambda: time.time(), lambda: time.time())  # noqa: PLW0108 - looks the function up when it is called
 
 
+@pytest.mark.full(except_for=["code-0-2"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "first_seed", "count"),

@@ -76,7 +76,7 @@ def all_between(cron: crontab, zone: ZoneInfo, begin: datetime, end: datetime) -
     return found
 
 
-@pytest.mark.full(except_for=["0", "1", "2", "3", "4"])
+@pytest.mark.full(except_for=["0", "1"])
 @pytest.mark.parametrize("seed", range(20))
 def test_occurrences_around_a_clock_change_match_a_scan_of_every_minute(seed: int) -> None:
     draw = random.Random(seed)

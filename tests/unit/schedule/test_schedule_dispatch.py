@@ -551,6 +551,14 @@ def lead_with_fast_clock(bench: Bench, declared: DeclaredSchedule, ahead_s: floa
     fast.leadership.resign()
 
 
+@pytest.mark.full(
+    except_for=[
+        "after another-600-all",
+        "first leader-600-last",
+        "first leader-600-none",
+        "after another-30-last",
+    ]
+)
 @pytest.mark.parametrize("catch_up", ["last", "none", "all"])
 @pytest.mark.parametrize("ahead_s", [30, 600])
 @pytest.mark.parametrize("is_first", [False, True], ids=["after another", "first leader"])
@@ -617,6 +625,7 @@ class OnEvenMinutes(crontab):
         return is_due and self.now().minute % 2 == 0, wait_s
 
 
+@pytest.mark.full(except_for=["condition only", "crontab"])
 @pytest.mark.parametrize(
     ("make", "expected"),
     [

@@ -355,6 +355,7 @@ def test_idle_requests_and_the_cost_of_an_edit_do_not_depend_on_the_number_of_sc
     assert len([it for it in shop.service.notable_reports() if it.source == "stored"]) <= 40
 
 
+@pytest.mark.full
 def test_the_watchlist_has_the_schedules_that_need_attention(make_shop, monkeypatch):
     monkeypatch.setattr(service_module, "WATCHLIST_SIZE", 0)  # no sample
     monkeypatch.setattr("celeriac.schedule.watchlist.WATCHLIST_SIZE", 1)
@@ -432,6 +433,7 @@ def _kill_at_a_write(beat, chance):
     return beat
 
 
+@pytest.mark.full(except_for=["0"])
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 12))]

@@ -58,6 +58,7 @@ def run_sql(url: str, statement: str) -> list[Any]:
         return cursor.fetchall() if cursor.description else []
 
 
+@pytest.mark.full(except_for=["direct"])
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pgbouncer"])
 def test_concurrent_writers_succeed_if_the_default_is_serializable(
     postgres_url: str, tmp_path: Path, is_pooled: bool
@@ -156,6 +157,7 @@ def count_waiting_for_standby(server: PostgresServer) -> int:
     return run_sql(server.url, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'")[0][0]
 
 
+@pytest.mark.full(except_for=["direct"])
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pgbouncer"])
 def test_writes_that_time_out_without_a_standby_leave_no_backends(
     own_server: PostgresServer, tmp_path: Path, is_pooled: bool

@@ -216,7 +216,7 @@ def test_busy_worker_uses_few_connections_and_no_open_transaction(
 
 
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(
     executor, project, database, monkeypatch
 ):

@@ -88,7 +88,7 @@ def ask(shop: Project, what: str) -> list[float]:
     return json.loads(said.stdout.splitlines()[-1])
 
 
-@pytest.mark.full(except_for=["newest"])
+@pytest.mark.full
 def test_delayed_tasks_do_not_block_ready_ones(shop: Project, time_budget) -> None:
     took = ask(
         shop,

@@ -90,6 +90,7 @@ def test_events_are_received_without_psubscribe(restricted, tmp_path, prefix):
             assert received == ["worker-heartbeat"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("coordination", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_bulk_requests_stay_within_the_arguments_that_elasticache_allows(
     redis_server, tmp_path, monkeypatch, coordination

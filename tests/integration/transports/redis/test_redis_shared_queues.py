@@ -98,6 +98,7 @@ def test_delayed_task_from_a_stock_producer_waits_in_the_broker(
         eventually(lambda: client.zcard("celeriac:{celery}:delayed") == 1, within=60)
 
 
+@pytest.mark.full
 def test_stock_celery_inspects_a_celeriac_worker(shop: Project, redis_server: RedisServer) -> None:
     start_worker(shop, "ours")
     script = (

@@ -219,6 +219,7 @@ def test_role_is_refreshed_for_every_queue_and_survives_a_short_sts_outage(
     assert second != first
 
 
+@pytest.mark.full(except_for=["DeleteMessage-AccessDenied-DeleteMessage"])
 @pytest.mark.parametrize(
     ("action", "code", "reason"),
     [

@@ -294,7 +294,7 @@ def test_command_creates_a_project_and_prints_the_next_steps(tmp_path):
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
-@pytest.mark.full(except_for=["django"])
+@pytest.mark.full
 @pytest.mark.slow
 def test_new_project_renders_without_force_or_warnings(template, tmp_path):
     said = answers(template, celeriac=default_celeriac_requirement())
