@@ -96,7 +96,7 @@ def run_rules(
     incidents = add_evidence(snapshot, join_findings(plan, findings, mutes), within_s)
     joined = {(each.key, each.message): each for incident in incidents for each in incident.related}
     findings = [joined.get((each.key, each.message), each) for each in findings]
-    return DoctorReport(
+    report = DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
         incidents=incidents,
         disabled=tuple(disabled),
@@ -105,6 +105,8 @@ def run_rules(
         judged=len(applicable_rules) - len(unjudged) - len(disabled),
         took_s=round(time.monotonic() - began, 3),
     )
+    snapshot.discard()
+    return report
 
 
 def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:

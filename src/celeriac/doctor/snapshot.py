@@ -247,6 +247,13 @@ class SystemSnapshot:
             look: LazyBackgroundReading[Any] = getattr(self, name)
             look.start_in_background()
 
+    def discard(self) -> None:
+        """Free the readings, after which the snapshot is unusable.
+
+        They refer to the snapshot, so they would otherwise pile up until the next full garbage collection.
+        """
+        vars(self).clear()
+
     def live_consumers(self) -> list[ConsumerState]:
         """Return the broker's live consumers, or raise `ReadingUnavailable`."""
         return [consumer for consumer in self.holders.result() if broker.is_consumer_alive(consumer)]

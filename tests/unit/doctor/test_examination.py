@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -42,6 +44,22 @@ def test_reading_is_cached_and_its_error_is_redacted():
     with pytest.raises(ReadingUnavailable) as gap:
         LazyBackgroundReading("refused", refused, within_s=60).result()
     assert gap.value.why == "cannot reach redis://ann:***@host"
+
+
+def test_readings_are_freed_without_garbage_collection(tmp_path):
+    readings = []
+
+    def judge(snapshot):
+        readings.append(weakref.ref(snapshot.activity))
+        return ()
+
+    rule = DoctorRule(code="DOC-999", name="reader", level="trouble", reads=(), judge=judge)
+    gc.disable()
+    try:
+        run_rules(Plan(name="shop", folder=tmp_path), lambda: None, rules=(rule,))
+        assert readings[0]() is None
+    finally:
+        gc.enable()
 
 
 def test_failing_rule_does_not_affect_the_others(tmp_path, capsys):
