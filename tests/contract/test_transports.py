@@ -14,6 +14,7 @@ from uuid import uuid4
 
 import pytest
 from kombu import Connection, Consumer, Exchange, Producer, Queue
+from kombu.pidbox import Mailbox
 
 import celeriac  # noqa: F401 - registers the transports' names
 from celeriac.control.broker import open_searchable_admin
@@ -352,6 +353,24 @@ def test_each_drain_delivers_one_remote_control_reply(broker: Broker) -> None:
     collect(range(10), limit=4)
     collect(range(10, 12), limit=1)
     assert got == [0, 1, 2, 3, 10]
+
+
+@not_on_sqs
+def test_remote_control_commands_leave_nothing_about_their_reply_queues(broker: Broker) -> None:
+    connection, worker = broker.connect(), broker.connect()
+    mailbox, commands = Mailbox("celery", type="fanout", reply_queue_ttl=300, reply_queue_expires=10), []
+    for _ in range(3):
+        # As in Celery, each command has a copy of the mailbox, whose id is part of the reply queue's name.
+        commands.append(command := mailbox(connection))
+        replies = command.reply_queue(connection.default_channel)
+        replies.declare()
+        worker.Producer().publish(1, exchange=command.reply_exchange, routing_key=command.oid)
+        assert command.multi_call("ping", limit=1, timeout=60) == [1]
+
+    channel = connection.default_channel
+    holders = (channel, channel.connection.client.transport, getattr(channel, "state", channel))
+    kept = repr([*map(vars, (*holders, getattr(channel, "queue_order", channel)))])
+    assert [command.oid for command in commands if command.oid in kept] == []
 
 
 def test_topics_match_words(broker: Broker) -> None:

@@ -87,6 +87,14 @@ class Channel(stock.Channel):
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         self.bind(exchange, routing_key, pattern, queue)
 
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete a command's reply queue, and what kombu would keep about it for the life of the connection."""
+        super().after_reply_message_received(queue)
+        self._expires.pop(queue, None)
+        for exchange in list(self.state.exchanges.values()):
+            table = exchange.get("table", [])
+            table[:] = [(key, pattern, name) for key, pattern, name in table if name != queue]
+
     def lookup_routed_queues(self, exchange: str, routing_key: str) -> Sequence[str]:
         """Return the queues that a message is routed to."""
         return self._lookup(exchange, routing_key)

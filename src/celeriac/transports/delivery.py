@@ -296,6 +296,7 @@ class MessageDeliverer(ABC, Generic[Item]):
     def drop_surplus_control_replies(self, queue: str) -> None:
         """Discard surplus replies to a remote control command, which the next command would count as its own."""
         if queue.endswith(REPLY_SUFFIX):
+            self._channel.queue_order.forget(queue)
             self._prefetched = deque(
                 item for item in tuple(self._prefetched) if self._queue_of_message(item) != queue
             )

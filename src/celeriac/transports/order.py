@@ -50,6 +50,10 @@ class QueueOrder:
         """
         self._last_turn[queue] = next(self._turns)
 
+    def forget(self, queue: str) -> None:
+        """Drop the turn of a queue that will not be consumed again."""
+        self._last_turn.pop(queue, None)
+
     def fetch_limit_per_queue(self, capacity: int, queues: Sequence[str]) -> int:
         """Return how many of the `capacity` messages of one fetch may come from a single queue."""
         if self._strategy != "round_robin" or capacity <= 0 or not queues:

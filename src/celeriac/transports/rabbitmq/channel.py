@@ -143,6 +143,11 @@ class Channel(SettlingChannel):
         if binding not in bindings:
             bindings.append(binding)
 
+    def after_reply_message_received(self, queue: str) -> None:
+        """Forget a command's reply queue, which RabbitMQ has deleted with its consumer."""
+        self.declarations.queues.pop(queue, None)
+        self.declarations.bindings.pop(queue, None)
+
     # Consuming.
 
     @property

@@ -203,6 +203,10 @@ class PublishingChannel(MessageEditingMixin, stock.Channel):
         self._server.run_pipeline((("DEL", *doomed_keys), ("SREM", keys.queues, queue)))
         self._declared.discard(queue)
 
+    def after_reply_message_received(self, queue: str) -> None:
+        super().after_reply_message_received(queue)
+        self._ttls_s.pop(queue, None)
+
     def _size(self, queue: str) -> int:
         sizes = self._server.run_pipeline(
             (
