@@ -162,6 +162,13 @@ def overflow_actions_by_queue(app: Celery) -> dict[str, str]:
     return {name: queue.when_full for name, queue in queues if queue.max_length is not None}
 
 
+def max_length_of(app: Celery, queue: str) -> int | None:
+    """Return the `max_length` that the plan gives a queue, if any."""
+    runtime = find_runtime(app)
+    declared = runtime.plan.queues.get(queue) if isinstance(runtime, Runtime) else None
+    return declared.max_length if declared else None
+
+
 def add_hooks(app: Celery, hooks: Hooks) -> Hooks:
     """Register hooks for every task of an app. Call this where the app is created, so that every process has them.
 

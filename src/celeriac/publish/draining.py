@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
@@ -20,7 +21,7 @@ from celeriac.publish.errors import NotSent
 from celeriac.publish.publisher import Publisher
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord
-from celeriac.runtime import sending_settings
+from celeriac.runtime import max_length_of, sending_settings
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.confirmed import PartlyRejected
 
@@ -97,7 +98,7 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
 def publish_and_delete_records(
     store: UnsentRecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
 ) -> list[DecodedRecord]:
-    """Publish records, delete them from their store, and return those that were deleted.
+    """Publish records, delete them from their store, and return those that were deleted, or the part that was.
 
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
 
@@ -118,9 +119,10 @@ def publish_and_delete_records(
             _send_combined_batch(send, [message for _, batch in combinable for message in batch])
             store.remove([record.number for record, _ in combinable])
             return combinable
-    return [
-        (record, batch) for record, batch in readable if _send_single_record(store, send, record, batch, full)
-    ]
+    published = (
+        (record, _send_single_record(store, send, record, batch, full)) for record, batch in readable
+    )
+    return [(record._replace(tasks=len(sent)), sent) for record, sent in published if sent]
 
 
 class _CombinedBatchRejected(Exception):
@@ -144,22 +146,48 @@ def _send_single_record(
     record: SpoolRecord,
     batch: list[TaskMessage],
     full: set[str],
-) -> bool:
+) -> list[TaskMessage]:
+    """Publish a record's messages while their queues have room, and return those that were deleted from the store."""
     queues = {message.queue for message in batch}
     if queues & full:
-        return False
+        return []
     try:
-        send(batch)
-    except (QueueFull, PartlyRejected):
-        full |= queues
-        return False
+        sent = _send_until_full(send, batch)
     except BrokerOutage:
         raise
     except Exception as error:  # Each client library has its own exception classes.
         store.quarantine(record.number, repr(error))
-        return False
-    store.remove([record.number])
-    return True
+        return []
+    if len(sent) == len(batch):
+        store.remove([record.number])
+        return sent
+    full |= queues
+    if sent:
+        assert isinstance(store, Spool)  # A row of the outbox has only one message.
+        store.remove_first_tasks(record, len(sent))
+    return sent
+
+
+def _send_until_full(send: StoredMessageSender, batch: list[TaskMessage]) -> list[TaskMessage]:
+    with suppress(QueueFull, PartlyRejected):
+        send(batch)
+        return batch
+    if len(batch) == 1 or not send.takes_once:
+        return []
+    # The broker recognizes an unconfirmed batch only as a whole. But it cannot have stored one that can never fit.
+    if _may_have_been_published(batch) and not _exceeds_max_length(send.app, batch):
+        return []
+    sent = []
+    with suppress(QueueFull):
+        for message in batch:
+            send([message])
+            sent.append(message)
+    return sent
+
+
+def _exceeds_max_length(app: Celery, batch: Sequence[TaskMessage]) -> bool:
+    counts = Counter(message.queue for message in batch)
+    return any(count > (max_length_of(app, queue) or count) for queue, count in counts.items())
 
 
 def _may_have_been_published(batch: Sequence[TaskMessage]) -> bool:

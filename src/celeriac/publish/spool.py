@@ -19,7 +19,7 @@ from kombu.utils.json import dumps
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage
-from celeriac.message.codec import encode_record
+from celeriac.message.codec import ATTEMPT, encode_record
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Spool as SpoolSettings
 from celeriac.publish.errors import NotSent
@@ -134,6 +134,17 @@ class Spool:
         entries = [
             entry for entry in json.loads(record.payload) if entry["headers"].get("id") not in task_ids
         ]
+        self._keep_entries(record, entries)
+
+    def remove_first_tasks(self, record: SpoolRecord, count: int) -> None:
+        """Delete the tasks at the start of a record, which the broker has accepted."""
+        entries = json.loads(record.payload)[count:]
+        for entry in entries:
+            # The record would not have been split if an unconfirmed attempt could have stored it.
+            entry["properties"].pop(ATTEMPT, None)
+        self._keep_entries(record, entries)
+
+    def _keep_entries(self, record: SpoolRecord, entries: Sequence[object]) -> None:
         if not entries:
             self.remove([record.number])
             return

@@ -21,6 +21,7 @@ from redis import Redis
 
 from celeriac import NotSent, PartlySent, Plan, Queue, create_app, send_many
 from celeriac.errors import QueueFull
+from celeriac.message.codec import ATTEMPT, decode_record
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
@@ -263,6 +264,7 @@ def test_one_process_drains_at_a_time(by_hand: None, server: FaultyRedis, tmp_pa
 DRAIN_AND_DIE = """
 import os, signal, sys
 from celeriac import create_app, Plan
+from celeriac.message.codec import ATTEMPT, decode_record
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
@@ -323,6 +325,58 @@ def test_a_full_queue_that_spools_takes_its_tasks_when_there_is_room(
     drain_spool(spool, send)
     assert waits("small") == 2
     assert spool.stats().tasks == 2
+
+
+@pytest.mark.parametrize("kind", ["redis", "sqlite", "postgres"])
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+def test_spooled_batch_that_is_longer_than_its_queue_is_sent_in_parts(
+    by_hand: None, kind: str, is_in_doubt: bool, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    if kind == "sqlite":
+        broker = f"sqlite:///{tmp_path}/broker.db"
+    elif kind == "redis":
+        broker = request.getfixturevalue("server").url
+    else:
+        broker = request.getfixturevalue("postgres_url")
+    queues = {"small": Queue(max_length=2, when_full="spool")}
+    app = _app(broker, tmp_path, spool=Spool(), deadline_s=PATIENT_S, queues=queues)
+    ids = [result.id for count in (5, 3) for result in send_many([app.tasks["away.add"].s()] * count)]
+    spool, send, received = open_spool(app.celeriac.plan), make_stored_message_sender(app), []
+    if is_in_doubt:
+        _mark_as_unconfirmed(spool)
+
+    with app.connection_for_read() as connection:
+        for _ in range(4):
+            assert drain_spool(spool, send) == 2
+            while message := connection.default_channel.basic_get("small", no_ack=True):
+                received.append(message.headers["id"])
+
+    assert received == ids
+    assert _kept(app) == 0
+
+
+def test_unconfirmed_batch_that_could_have_fit_is_not_split(by_hand: None, tmp_path: Path) -> None:
+    queues = {"small": Queue(max_length=2, when_full="spool")}
+    app = _app(
+        f"sqlite:///{tmp_path}/broker.db", tmp_path, spool=Spool(), deadline_s=PATIENT_S, queues=queues
+    )
+    app.tasks["away.add"].delay()
+    send_many([app.tasks["away.add"].s()] * 2)
+    spool = open_spool(app.celeriac.plan)
+    _mark_as_unconfirmed(spool)
+
+    assert drain_spool(spool, make_stored_message_sender(app)) == 0
+    assert _kept(app) == 2
+
+
+def _mark_as_unconfirmed(spool: Any) -> None:
+    """Store each record again as it would be after a send whose reply was lost."""
+    for record in spool.pending_records(0, 100):
+        batch = decode_record(record.payload)
+        for message in batch:
+            message.properties[ATTEMPT] = (f"{record.number:032x}", 1, len(batch))
+        spool.store_messages(batch)
+        spool.remove([record.number])
 
 
 def test_partly_sent_chord_fails(server: FaultyRedis, tmp_path: Path) -> None:
