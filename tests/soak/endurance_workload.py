@@ -19,9 +19,9 @@ def record(number: int, key: str = "", fails: bool = False) -> int:
     return number
 
 
-plain, limited, unique, rated, debounced = (
+plain, limited, unique, rated, debounced, ordered, secret = (
     shared_task(name=f"endure.{name}")(record)
-    for name in ("plain", "limited", "unique", "rated", "debounced")
+    for name in ("plain", "limited", "unique", "rated", "debounced", "ordered", "secret")
 )
 
 

@@ -26,6 +26,7 @@ from test_endurance import PLAN, Sender, start_worker, url  # noqa: F401 - `url`
 
 import celeriac
 from celeriac.console.menu import ENTRIES
+from celeriac.security.encryption import new_key
 from servers.redis_server import free_port
 from servers.waiting import eventually
 
@@ -44,6 +45,19 @@ store = "file://{folder}/.celeriac/payloads"
 over = "4KiB"
 grace = "1m"
 
+[security]
+keys = "${{SOAK_KEYS}}"
+
+[queues.small]
+max_length = 2
+when_full = "spool"
+
+[limits.shared]
+concurrency = 2
+fair = true
+
+[sending.spool]
+
 [sending.outbox]
 database = "sqlite:///{folder}/.celeriac/application.db"
 
@@ -52,7 +66,18 @@ task = "endure.chatty"
 args = ["scheduled"]
 every = "2s"
 
+[tasks."endure.ordered"]
+key = "key"
+concurrency = 1
+ordered = true
+
+[tasks."endure.secret"]
+queue = "small"
+encrypt = true
+
 [tasks."endure.chatty"]
+limit = "shared"
+key = "text"
 breaker = {{ name = "service", failures = 5, window = "60s", cool_down = "60s" }}
 """
 
@@ -61,6 +86,7 @@ def make_shop(project, broker: str):
     settings = "\n".join(f'keep_{name} = "2m"' for name in ("audit", "events", "keys", "outcomes"))
     shop = project(plan="", tasks=None)
     plan = PLAN.format(url=broker).replace('keep_audit = "30d"', settings).replace('"30d"', '"2m"')
+    plan = plan.replace('queues = ["default"]', 'queues = ["default", "small"]')
     shop.write("celeriac.toml", plan + MORE_PLAN.format(folder=shop.folder))
     shop.write("endurance_workload.py", Path(tasks.__file__).read_text())
     (shop.folder / ".celeriac" / "payloads").mkdir(parents=True)
@@ -71,6 +97,11 @@ def make_shop(project, broker: str):
 
 def send_round(number: int, sender: Sender, engine, operator) -> None:
     sender.send_round(1, BLOCK)
+    key = uuid4().hex
+    for _ in range(2):
+        tasks.ordered.delay(sender.new_number(), key)
+    # The queue has room for only two of these, so the others wait in the spool.
+    celeriac.send_many(tasks.secret.s(sender.new_number()) for _ in range(4))
     with engine.begin() as connection, celeriac.outbox(connection):
         tasks.plain.delay(sender.new_number())
     chain(tasks.chatty.s(uuid4().hex * 200), tasks.plain.si(sender.new_number())).delay()
@@ -119,7 +150,8 @@ def is_growing(name: str, medians: list[float]) -> bool:
 
 @pytest.mark.soak
 @pytest.mark.timeout(MINUTES * 60 + 900)
-def test_running_system_reaches_a_plateau(url, project, record_property):  # noqa: F811
+def test_running_system_reaches_a_plateau(url, project, monkeypatch, record_property):  # noqa: F811
+    monkeypatch.setenv("SOAK_KEYS", new_key())
     shop, engine = make_shop(project, url)
     stores, ran = Stores(shop.folder / ".celeriac", url), shop.write("ran", "")
     ports = {"console": free_port(), "metrics": free_port()}
