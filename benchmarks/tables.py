@@ -40,7 +40,7 @@ _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose
 
 
 def defaults_table(rounds: Rounds, shown: Collection[str] | None = None) -> str:
-    """Return the median of each round's ratio to its baseline, whose own row has its absolute rates.
+    """Return the median and range of each round's ratio to its baseline, whose own row has its absolute rates.
 
     `shown` selects systems by name. Celeriac on RabbitMQ has a second row, whose baseline has the same guarantees.
     """
@@ -62,27 +62,33 @@ def defaults_table(rounds: Rounds, shown: Collection[str] | None = None) -> str:
 
 def is_slower_than_baseline(rounds: Rounds, name: str) -> bool:
     """Return whether a system's row in `defaults_table` shows a ratio below 1."""
-    ratios = (_median_ratio(rounds, name, defaults.baseline_of(name), workload) for workload in ALL_WORKLOADS)
-    return any(ratio is not None and round(ratio, 1) < 1 for ratio in ratios)
+    columns = (_ratios(rounds, name, defaults.baseline_of(name), workload) for workload in ALL_WORKLOADS)
+    return any(round(statistics.median(ratios), 1) < 1 for ratios in columns if ratios)
 
 
 def _compare_rates(rounds: Rounds, name: str, baseline: str, workload: str) -> str:
     rates = [measurement[workload]["rate"] for measurement in rounds[name] if workload in measurement]
     if not rates:
         return "not supported" if any(rounds[name]) else "failed"
-    rate, ratio = f"{statistics.median(rates):,.0f}/s", _median_ratio(rounds, name, baseline, workload)
-    if ratio is None:
+    rate = f"{statistics.median(rates):,.0f}/s"
+    ratios = _ratios(rounds, name, baseline, workload)
+    if not ratios:
         return rate
-    return f"1× ({rate})" if name == baseline else _format_ratio(ratio)
+    return f"1× ({rate})" if name == baseline else _format_ratios(ratios)
 
 
-def _median_ratio(rounds: Rounds, name: str, baseline: str, workload: str) -> float | None:
-    ratios = [
-        own[workload]["rate"] / other[workload]["rate"]
+def _ratios(rounds: Rounds, name: str, baseline: str, column: str) -> list[float]:
+    """Return a system's rate divided by the baseline's, for each round in which both were measured."""
+    return [
+        _rate(own[column]) / _rate(other[column])
         for own, other in zip(rounds.get(name, ()), rounds.get(baseline, ()), strict=False)
-        if workload in own and workload in other
+        if column in own and column in other
     ]
-    return statistics.median(ratios) if ratios else None
+
+
+def _rate(figures: float | dict[str, float]) -> float:
+    """Return a tuned measurement, which is only a rate, or the rate among a default workload's figures."""
+    return figures["rate"] if isinstance(figures, dict) else figures
 
 
 def cpu_table(rounds: Rounds) -> str:
@@ -114,7 +120,7 @@ def ordinary_table(rounds: Rounds) -> str:
 
 
 def tuned_table(rounds: Rounds) -> str:
-    """Return each system's medians, with the ratio of each rate to stock Celery's."""
+    """Return stock Celery's median rates, the other systems' ratios to them, and each system's median sizes."""
     medians = {
         name: {
             column: statistics.median(values)
@@ -123,17 +129,19 @@ def tuned_table(rounds: Rounds) -> str:
         }
         for name, measurements in rounds.items()
     }
-    stock = medians.get(tuned.STOCK.name, {})
     rows = []
     for name, figures in medians.items():
         cells = []
         for column, (_, is_rate) in _TUNED_COLUMNS.items():
+            ratios = _ratios(rounds, name, tuned.STOCK.name, column)
             if column not in figures:
                 cells.append("" if figures else "failed")
-            elif is_rate and column in stock:
-                cells.append(f"{figures[column]:,.0f} ({_format_ratio(figures[column] / stock[column])})")
-            else:
+            elif not is_rate:
                 cells.append(f"{figures[column]:,.0f}")
+            elif ratios and name != tuned.STOCK.name:
+                cells.append(_format_ratios(ratios))
+            else:
+                cells.append(f"{figures[column]:,.0f}/s")
         rows.append([_label(name), *cells])
     return _markdown_table(["Tuned settings", *(heading for heading, _ in _TUNED_COLUMNS.values())], rows)
 
@@ -165,26 +173,14 @@ def steps_table(rounds: Rounds) -> str:
 
 
 def beats_table(rows: Sequence[dict[str, Any]]) -> str:
-    """Return the scheduler measurements as Markdown, with speedups relative to Celery's beat."""
+    """Return the scheduler measurements as Markdown."""
     lines = [
         "| scheduler | schedules | startup | startup CPU | 500 due together | idle CPU | bytes each | shutdown |",
         "|---|---:|---:|---:|---:|---:|---:|---:|",
     ]
-    baseline = rows[0] if rows[0]["name"].startswith("Celery's") else {}
     for row in rows:
-        start, start_cpu, due = (
-            f"{row[figure]:.1f} s"
-            + (
-                f" ({baseline[figure] / row[figure]:.1f}×)"
-                if baseline.get("schedules") == row["schedules"]
-                else ""
-            )
-            for figure in ("start_s", "start_cpu_s", "due_s")
-        )
         cells = (
-            start,
-            start_cpu,
-            due,
+            *(f"{row[figure]:.1f} s" for figure in ("start_s", "start_cpu_s", "due_s")),
             f"{row['idle']:.1%}",
             f"{max(row['bytes_each'], 0):,.0f}",
             f"{row['stop_s']:.1f} s",
@@ -226,8 +222,16 @@ def _label(name: str) -> str:
     return f"{name} †" if name in _CAN_LOSE_TASKS else name
 
 
+def _format_ratios(ratios: Sequence[float]) -> str:
+    """Return the median, followed by the range if there are several rounds."""
+    median = f"{_format_ratio(statistics.median(ratios))}×"
+    if len(ratios) == 1:
+        return median
+    return f"{median} ({_format_ratio(min(ratios))}–{_format_ratio(max(ratios))})"
+
+
 def _format_ratio(ratio: float) -> str:
-    return f"{ratio:.1f}×" if ratio >= 0.095 else f"{ratio:.2f}×"
+    return f"{ratio:.1f}" if ratio >= 0.095 else f"{ratio:.2f}"
 
 
 def _markdown_table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

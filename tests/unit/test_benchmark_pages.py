@@ -9,6 +9,7 @@ from benchmarks import publish, tables
 from benchmarks.__main__ import measure_rounds
 from benchmarks.defaults.systems import CELERIAC_ON_RABBITMQ, STOCK_WITH_GUARANTEES, SYSTEMS
 from benchmarks.processes import ROOT
+from benchmarks.systems import STOCK
 
 
 def rates(**by_workload):
@@ -33,12 +34,23 @@ def test_pages_show_the_newest_results(path):
         assert text in (ROOT / page).read_text()
 
 
-def test_defaults_table_shows_the_median_of_the_ratios_in_each_round():
+def test_defaults_table_shows_the_median_and_range_of_the_ratios_in_each_round():
     assert tables.defaults_table(ROUNDS).splitlines()[2:] == [
-        "| Celeriac on Redis | 4.0× | 3.0× |",
+        "| Celeriac on Redis | 4.0× (2.0–5.0) | 3.0× (3.0–3.0) |",
         "| Stock Celery † | 1× (300/s) | 1× (20/s) |",
-        "| taskiq | 2.0× | not supported |",
+        "| taskiq | 2.0× (2.0–2.0) | not supported |",
         "| huey † | failed | failed |",
+    ]
+
+
+def test_tuned_table_compares_rates_within_each_round():
+    rounds = {
+        STOCK.name: [{"enqueue": rate, "idle_mb": 100} for rate in (100, 300, 400)],
+        "Celeriac": [{"enqueue": rate, "idle_mb": 120} for rate in (400, 600, 2000)],
+    }
+    assert tables.tuned_table(rounds).splitlines()[2:] == [
+        f"| {STOCK.name} † | 300/s |  |  |  |  |  | 100 |  |",
+        "| Celeriac | 4.0× (2.0–5.0) |  |  |  |  |  | 120 |  |",
     ]
 
 
@@ -139,7 +151,7 @@ def test_publish_updates_both_pages_and_deletes_superseded_results(tmp_path):
     publish.publish_results(tmp_path / names[2], root=tmp_path)
 
     for page in pages:
-        assert "| Celeriac on Redis | 4.0× | 3.0× |" in (tmp_path / page).read_text()
+        assert "| Celeriac on Redis | 4.0× (2.0–5.0) |" in (tmp_path / page).read_text()
         assert "may be unreliable" in (tmp_path / page).read_text()
     assert sorted(path.name for path in tmp_path.glob("*.json")) == names[1:]
 
