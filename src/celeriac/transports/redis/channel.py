@@ -78,6 +78,7 @@ class LeasingChannel(Leasing, PublishingChannel):
 
     def _stop_consuming(self, queue: str) -> None:
         self._delivery.drop_surplus_control_replies(queue)
+        self._delivery.forget_encoded_keys()
         self._delivery.requeue_all_prefetched()
         self.qos.write_acks()
         self._no_ack_queues.discard(queue)

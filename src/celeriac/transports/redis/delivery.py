@@ -329,6 +329,10 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             )
         return packed
 
+    def forget_encoded_keys(self) -> None:
+        """Empty the cache of script keys, whose sets of queues are outdated once a consumer has stopped."""
+        self._packed.clear()
+
     def _write_acks_separately(
         self, separate_acks: list[UnackedMessageRef], included_acks: list[UnackedMessageRef]
     ) -> None:

@@ -114,6 +114,7 @@ class Lease(lease.Lease):
             if queue in self._queues:
                 del self._queues[queue]
                 self._renewed_at_by_queue.pop(queue, None)
+                self._renewal_keys.cache_clear()
                 self._end_queue_lease_and_requeue(queue)
 
     def reregister_after_expiry(self, consumer: str) -> None:
