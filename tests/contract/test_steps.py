@@ -752,6 +752,21 @@ def test_values_and_cursors_are_encrypted_like_arguments(tmp_path, coordination_
 
 
 @on_one_store
+@pytest.mark.parametrize("value", [[1, 2, 3], ["a", "b", "c"], [[], {}, {"then": {"task": "secret"}}]])
+def test_value_of_three_items_is_not_taken_for_a_call(tmp_path, coordination_url, interrupting, value):
+    # The plan has no keys, so treating the value as a call of `secret` would fail.
+    with closing(Shop(tmp_path, coordination_url, tasks={"secret": Policy(encrypt=True)})) as shop:
+
+        @shop.task
+        def load():
+            return celeriac.step("rows", lambda: value)
+
+        result = load.delay()
+        shop.drain()
+        assert result.get(timeout=60) == value
+
+
+@on_one_store
 def test_checkpoints_are_copied_to_another_store_once(shop, failed, tmp_path, eventually):
     with closing(FlowContext(Plan(name="shop", folder=tmp_path, coordination="sqlite:///new.db"))) as target:
         copy_journals(shop.flow.context, target)

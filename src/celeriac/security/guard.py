@@ -149,8 +149,10 @@ class MessageGuard:
             )
             message.celeriac_received = received
 
-    def verify_and_decrypt(self, received: TaskMessage) -> TaskMessage:
+    def verify_and_decrypt(self, received: TaskMessage, *, is_value: bool = False) -> TaskMessage:
         """Verify a message and return its decrypted form, for example to display, edit or replay it.
+
+        With `is_value`, the body is a task's data, and is not searched for further tasks.
 
         Raises:
             MessageRefused: If the task must not run.
@@ -161,13 +163,18 @@ class MessageGuard:
             )
             return received
         decrypted, sender = self._verify_and_decrypt(received)
-        self._check_sender_permission_and_encryption(decrypted, sender, was_sealed=received.is_encrypted)
+        body = None if is_value else self._deserialize_body_or_none(decrypted)
+        tasks = list(task_names_in_message(decrypted.headers["task"], body))
+        self._check_sender_permission_and_encryption(tasks, sender, was_sealed=received.is_encrypted)
         return decrypted
 
-    def encrypt_and_sign(self, plain: TaskMessage, *, must_encrypt: bool = False) -> TaskMessage:
+    def encrypt_and_sign(
+        self, plain: TaskMessage, *, must_encrypt: bool = False, is_value: bool = False
+    ) -> TaskMessage:
         """Re-encrypt and re-sign a decrypted message, using this process's keys and the current headers.
 
-        With `must_encrypt`, it is encrypted even if the plan does not require that.
+        With `must_encrypt`, it is encrypted even if the plan does not require that. With `is_value`, the body is a
+        task's data, and is not searched for further tasks.
 
         Raises:
             SecurityError: If this process lacks a key, or may not send the task.
@@ -175,7 +182,8 @@ class MessageGuard:
         if "task" not in plain.headers:
             return plain
         headers = _without_security_headers(plain.headers)
-        tasks = self._strip_security_headers_and_list_tasks(headers, self._deserialize_body_or_none(plain))
+        body = None if is_value else self._deserialize_body_or_none(plain)
+        tasks = self._strip_security_headers_and_list_tasks(headers, body)
         encoded = EncodedBody(
             body_to_bytes(plain.body),
             plain.content_type or "",
@@ -258,11 +266,8 @@ class MessageGuard:
         ), sender
 
     def _check_sender_permission_and_encryption(
-        self, decrypted: TaskMessage, sender: str | None, *, was_sealed: bool
+        self, tasks: list[str], sender: str | None, *, was_sealed: bool
     ) -> None:
-        tasks = list(
-            task_names_in_message(decrypted.headers["task"], self._deserialize_body_or_none(decrypted))
-        )
         if self._trusted_senders is not None and sender is not None:
             forbidden = self._trusted_senders.first_forbidden_task(sender, tasks)
             if forbidden is not None:
@@ -352,7 +357,7 @@ def task_names_in_message(name: str, body: Any) -> Iterator[str]:
     if not isinstance(body, list | tuple) or len(body) != 3:
         return
     args, kwargs, canvas = body
-    if canvas and any(canvas.values()):
+    if not isinstance(canvas, dict) or any(canvas.values()):
         yield from _task_names_in_nested_signatures(canvas)
     if name.startswith(_BUILTIN):
         yield from _task_names_in_nested_signatures([args, kwargs])

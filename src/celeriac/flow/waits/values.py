@@ -161,7 +161,7 @@ class ValueCodec:
             return plain
         bound = self._bound_headers(name)
         sealed = self._guard.encrypt_and_sign(
-            TaskMessage(plain.body, plain.content_type, plain.content_encoding, bound)
+            TaskMessage(plain.body, plain.content_type, plain.content_encoding, bound), is_value=True
         )
         headers = {header: item for header, item in sealed.headers.items() if header not in bound}
         return StoredValue(sealed.body, sealed.content_type or "", sealed.content_encoding or "", headers)
@@ -170,7 +170,7 @@ class ValueCodec:
         headers = stored.headers | self._bound_headers(name)
         message = TaskMessage(stored.body, stored.content_type, stored.content_encoding, headers)
         if self._guard is not None:
-            message = self._guard.verify_and_decrypt(message)
+            message = self._guard.verify_and_decrypt(message, is_value=True)
         if (content_type := message.content_type or "").startswith(_STORED):
             body = require_payload_store(self._app).load(Reference.parse(message.body.decode()), waits=True)
             message = message.copy(body=body, content_type=content_type.removeprefix(_STORED))
