@@ -44,7 +44,8 @@ def keys_of(messages: Sequence[TaskMessage], prefix: str) -> list[IdempotencyKey
 def noting_keys(prefix: str) -> Iterator[list[IdempotencyKey]]:
     """Collect the keys of one kind that the broker accepts in the block. An enclosing block does not see them.
 
-    A message that is spooled or parked is left out, because another process will publish it.
+    A message is left out if the spool or a permit queue may have a copy with the same key, because another process
+    will publish that.
     """
     keys: list[IdempotencyKey] = []
     token = _PUBLISHED.set((prefix, keys))

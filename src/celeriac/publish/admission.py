@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any, Protocol
 from uuid import uuid4
 
 from celeriac.errors import CeleriacError, QueueFull
 from celeriac.message import TaskMessage
+from celeriac.message.keys import noting_keys
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import UnsentMessageHandler
 
@@ -136,7 +137,9 @@ class Publication:
     def publish(self, messages: Sequence[TaskMessage], *, in_doubt: bool = False) -> None:
         """Publish messages. `in_doubt` means that another store may already have accepted them."""
         try:
-            self._publish(messages, in_doubt)
+            # Their keys must outlast that copy, however long it waits.
+            with noting_keys("") if in_doubt else nullcontext():
+                self._publish(messages, in_doubt)
         except PartlySent as error:
             sent = set(error.sent)
             self.accept([message for message in messages if message.id in sent])

@@ -260,8 +260,9 @@ class _CallStep:
                 await self._mode.request(partial(call_as_task, run.task, run.request, send))
         except Exception as error:
             if not isinstance(error, Reject | PartlySent):  # A corrected release may send others.
-                steps.journal.forget([entry.name])
-                if before is not None:
+                if before is None:
+                    steps.journal.forget([entry.name])
+                else:  # If it is an unsent call, it tells the next attempt that it is not the first.
                     steps.journal.note(before)
             raise
         if self._waits and workflow.dropped:
