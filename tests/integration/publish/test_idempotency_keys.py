@@ -36,10 +36,12 @@ concurrency = 2
 [sending.outbox]
 database = "{outbox}"
 """
+SPOOL = "[sending.spool]\n"
+LIMIT = '[tasks."shop.target"]\nconcurrency = 1\n'
 SCHEDULE = '[schedules.often]\ntask = "shop.target"\nevery = "2s"\n'
 TASKS = """
 import os, signal, time
-from celery import shared_task
+from celery import group, shared_task
 import celeriac
 from celeriac.publish import publisher
 
@@ -60,15 +62,25 @@ def parent():
     celeriac.call("child", target.s())
     note("finished", "parent")
 
+@shared_task(name="shop.parent_of_many")
+def parent_of_many():
+    celeriac.call("children", group(target.s() for _ in range(20)))
+    note("finished", "parent")
+
 def publish_batch(channel, messages, declare, publish=publisher.publish_batch):
     freezes = messages[0].name == "shop.target" and os.environ.pop("FREEZE", None)
     if freezes:
         note("frozen", messages[0].id)
         os.killpg(os.getpgrp(), signal.SIGSTOP)
         time.sleep(0.5)  # This thread may not be the first to be stopped.
-    publish(channel, messages, declare)
-    if freezes:
-        note("resumed", messages[0].id)
+    try:
+        publish(channel, messages, declare)
+    finally:  # The send's deadline may have passed during the freeze.
+        if freezes:
+            note("resumed", messages[0].id)
+    if messages[0].name == "shop.target" and os.path.exists("crash"):
+        os.remove("crash")
+        os.killpg(os.getpgrp(), signal.SIGKILL)
 
 publisher.publish_batch = publish_batch
 """
@@ -80,6 +92,8 @@ from shop_tasks import *
 
 if "child" in sys.argv:
     parent.delay()
+if "children" in sys.argv:
+    parent_of_many.delay()
 if "chord" in sys.argv:
     chord([part.s()], target.s()).delay()
 if "outbox" in sys.argv:
@@ -89,14 +103,22 @@ if "outbox" in sys.argv:
     celeriac.outbox_table(sqlalchemy.MetaData()).create(engine, checkfirst=True)
     with engine.begin() as connection, celeriac.outbox(connection):
         target.delay()
+if "spool" in sys.argv:
+    from kombu.exceptions import OperationalError
+    def refuse(*_):
+        raise OperationalError("the broker is away")
+    publisher.publish_batch = refuse
+    target.apply_async(retry=False)
+    os._exit(0)  # A worker publishes the record.
 """
 
 
 class Shop:
     """A project on one broker, whose idempotency keys can be read and aged."""
 
-    def __init__(self, project, broker: str, old_source: Path) -> None:
+    def __init__(self, project, broker: str, old_source: Path, redis_urls: list[str]) -> None:
         self.project, self._broker, self._old_source = project, broker, old_source
+        self._redis_urls = redis_urls
         self._replica = 0
 
     def send(self, *kinds: str) -> None:
@@ -108,9 +130,9 @@ class Shop:
         with closing(celeriac.create_app(self.project.folder / "celeriac.toml")) as app:
             app.send_task("shop.part", (1,)).get(timeout=120)
 
-    def start(self, role: str, release: str = "new", *, freezes: bool = False):
+    def start(self, role: str, release: str = "new", *, freezes: bool = False, pool: str = "web"):
         self._replica += 1
-        arguments = ["beat"] if role == "beat" else ["worker", "web", f"--replica={self._replica}"]
+        arguments = ["beat"] if role == "beat" else ["worker", pool, f"--replica={self._replica}"]
         variables = ["FREEZE=1"] if freezes else []
         if release == "old":
             variables.append(f"PYTHONPATH={self.project.folder}:{self._unpack_previous_release()}")
@@ -130,10 +152,16 @@ class Shop:
 
     def lifetimes_s(self, *, drops_within_s: int = 0) -> list[float]:
         """Return the remaining lifetime of each key, after deleting those that expire within some time."""
-        if self._broker.startswith("redis"):
-            with Redis.from_url(self._broker) as client:
-                left = {key: client.ttl(key) for key in client.scan_iter("*:once:*")}
-                return [ttl for key, ttl in left.items() if ttl > drops_within_s or not client.delete(key)]
+        if self._redis_urls:
+            prefix = self._broker.rpartition("/")[2] if "+cluster" in self._broker else ""
+            kept, pattern = [], f"{prefix}:*:once:*" if prefix else "*:once:*"
+            for url in self._redis_urls:
+                with Redis.from_url(url) as client:
+                    left = {key: client.ttl(key) for key in client.scan_iter(pattern)}
+                    kept += [
+                        ttl for key, ttl in left.items() if ttl > drops_within_s or not client.delete(key)
+                    ]
+            return kept
         if self._broker.startswith("sqlite"):
             db = sqlite3.connect(self._broker.removeprefix("sqlite:///"), timeout=60, isolation_level=None)
             table, left_s = "receipts", f"at + {MONTH_S} - {time.time()}"
@@ -155,40 +183,80 @@ def make(request, project, tmp_path) -> Iterator:
     with ExitStack() as servers:
 
         def make_shop(broker: str, more: str = "", *, shares_outbox: bool = False) -> Shop:
-            url = f"sqlite:///{tmp_path}/broker.db"
+            url, redis_urls = f"sqlite:///{tmp_path}/broker.db", []
             if broker == "redis":
                 url = servers.enter_context(running_redis(tmp_path)).url
+                redis_urls = [url]
+            elif broker == "cluster":
+                cluster = request.getfixturevalue("redis_cluster")
+                url, redis_urls = (
+                    cluster.space(),
+                    [f"redis://127.0.0.1:{node.port}" for node in cluster.nodes],
+                )
             elif broker == "postgres":
                 url = request.getfixturevalue("postgres_server").new_database()
             coordination = f"sqlite:///{tmp_path}/coordination.db" if broker == "sqlite" else url
             outbox = f"sqlite:///{tmp_path}/app.db"
             if shares_outbox:
                 outbox = request.getfixturevalue("postgres_server").new_database()
-            plan = PLAN.format(broker=url, coordination=coordination, outbox=outbox)
-            return Shop(project(plan=plan + more, tasks=TASKS), url, tmp_path)
+            # In a new database, 0.4 would otherwise keep its stores in another schema than ours.
+            schema = "?schema=celeriac" if broker == "postgres" else ""
+            plan = PLAN.format(broker=url + schema, coordination=coordination + schema, outbox=outbox)
+            return Shop(project(plan=plan + more, tasks=TASKS), url, tmp_path, redis_urls)
 
         yield make_shop
 
 
-BROKERS = ["redis", "postgres", "sqlite"]
+BROKERS = ["redis", "cluster", "postgres", "sqlite"]
 
 
 @pytest.mark.full(except_for=["redis"])
 @pytest.mark.parametrize("broker", BROKERS)
 def test_undisturbed_hand_offs_leave_keys_for_an_hour(make, broker):
     # A chord or a beat that stalls for a few seconds would rightly keep its key.
-    shop = make(broker, SCHEDULE + '[beat]\nlease = "60s"', shares_outbox=broker == "postgres")
+    shop = make(broker, SPOOL + SCHEDULE + '[beat]\nlease = "60s"', shares_outbox=broker == "postgres")
     shop.project.write(
         "shop_tasks.py", TASKS + "from celeriac.backends import chords; chords._UNDISTURBED_S = 60"
     )
-    shop.send("child", "chord", "outbox")
+    shop.send("child", "chord", "outbox", "spool")
     shop.start("worker")
-    eventually(lambda: len(shop.notes("ran")) == 3 and shop.notes("finished"), within=120)
+    eventually(lambda: len(shop.notes("ran")) == 4 and shop.notes("finished"), within=120)
     beat = shop.start("beat")
-    eventually(lambda: len(shop.notes("ran")) >= 4, within=120)
+    eventually(lambda: len(shop.notes("ran")) >= 5, within=120)
     beat.stop()
     lifetimes_s = shop.lifetimes_s()
-    assert sum(seconds <= HOUR_S for seconds in lifetimes_s) == len(lifetimes_s) >= 4
+    assert sum(seconds <= HOUR_S for seconds in lifetimes_s) == len(lifetimes_s) >= 5
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+def test_spooled_task_is_sent_once_if_its_publisher_crashes_and_the_next_starts_hours_later(make, broker):
+    shop = make(broker, SPOOL)
+    shop.send("spool")
+    shop.project.write("crash", "")
+    shop.start("worker")
+    eventually(lambda: not (shop.project.folder / "crash").exists(), within=120)
+    assert shop.lifetimes_s(drops_within_s=20 * HOUR_S) == [pytest.approx(MONTH_S, abs=600)]
+    shop.start("worker")
+    # The second publisher releases the key once it has deleted the record.
+    eventually(lambda: max(shop.lifetimes_s()) <= HOUR_S and shop.notes("ran"), within=120)
+    shop.wait_for_queue()
+    assert len(shop.notes("ran")) == 1
+
+
+@pytest.mark.full
+def test_worker_of_the_previous_release_runs_the_children_that_ours_has_parked(make):
+    shop = make(
+        "redis", LIMIT + 'queue = "old"\n[queues.old]\n[pools.old]\nqueues = ["old"]\nconcurrency = 1\n'
+    )
+    shop.send("children")
+    shop.start("worker")
+    eventually(lambda: len(shop.lifetimes_s()) >= 20, within=120)
+    shop.start("worker", "old", pool="old")
+    eventually(lambda: shop.notes("finished"), within=120)
+    assert len(shop.notes("ran")) == len(set(shop.notes("ran"))) == 20
+    # The worker hands off the first blocked child itself, and a sweeper may hand off another.
+    assert sum(seconds > HOUR_S for seconds in shop.lifetimes_s()) < 10
 
 
 @pytest.mark.full
@@ -208,7 +276,7 @@ HAND_OFFS = [
     for broker in BROKERS
     for kind in ("child", "chord", "schedule", "outbox")
     if broker != "sqlite" or kind in ("schedule", "outbox")
-]
+] + [("redis", "limited child")]
 
 
 @pytest.mark.full
@@ -218,12 +286,13 @@ HAND_OFFS = [
 def test_sender_that_resumes_hours_after_the_other_has_finished_sends_no_duplicate(
     make, broker, kind, late, release
 ):
-    shop = make(broker, SCHEDULE if kind == "schedule" else "", shares_outbox=kind == "outbox")
+    more = {"schedule": SCHEDULE, "limited child": LIMIT}.get(kind, "")
+    shop = make(broker, more, shares_outbox=kind == "outbox")
     role = "beat" if kind == "schedule" else "worker"
     if kind == "schedule":
         shop.start("worker")
     else:
-        shop.send(kind)
+        shop.send(kind.removeprefix("limited "))
     first = shop.start(role, release if late == "first" else "new", freezes=True)
     (task_id,) = eventually(lambda: shop.notes("frozen"), within=120)
     if late == "first":
