@@ -98,7 +98,7 @@ def imitate_windows(shop):
     return shop
 
 
-@pytest.mark.full(except_for=["redis_server"])
+@pytest.mark.full
 @pytest.mark.parametrize("server", ["redis_server", "postgres_url", "rabbitmq_server"])
 def test_tasks_are_sent_to_a_server_and_their_results_are_read(project, request, server):
     found = request.getfixturevalue(server)

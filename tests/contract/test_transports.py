@@ -153,6 +153,7 @@ def test_large_and_small_messages_arrive_intact_and_in_order(broker: Broker) -> 
     assert waiting(connection) == 0
 
 
+@pytest.mark.full(except_for=["redis", "postgres"])
 @leasing_only
 @pytest.mark.slow
 def test_a_batch_of_many_queues_priorities_and_sizes_arrives_whole(broker: Broker) -> None:

@@ -221,7 +221,7 @@ def test_every_role_survives_every_fault(
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
 def test_processes_report_an_outage_and_stop_during_it(broker, servers, tmp_path, time_budget):
     with running_deployment(tmp_path, servers, {}, ("worker-a", "beat-a", "recorder", "web")) as deployment:

@@ -225,6 +225,7 @@ assert Records is DeadLetterStore
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_old_names_work_when_pytest_starts_after_celeriac(tmp_path):
     (tmp_path / "test_old.py").write_text("def test_old():\n    from celeriac.testing import Bench\n")

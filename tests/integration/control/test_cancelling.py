@@ -260,7 +260,7 @@ def test_purging_leaves_dead_letters_alone(shop, app):
     assert shop.celeriac("purge", "defualt", "--yes").stderr.startswith("BROKER-015")
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_purge_at_start_empties_the_queue_before_workers_start(shop, app):
     purging = "purge_at_start = true\n"  # of slow, too, which nobody has made yet
     shop.write(

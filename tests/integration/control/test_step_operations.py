@@ -77,6 +77,7 @@ def open_console(shop):
             console.state.site.close()
 
 
+@pytest.mark.full
 def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, monkeypatch):
     relax_timeouts(monkeypatch)
     shop = project(plan=PLAN, tasks=TASKS)

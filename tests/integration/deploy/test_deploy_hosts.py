@@ -264,6 +264,7 @@ def in_a_container(shop: Project, service: dict[str, Any]) -> Running:
     return shop.start(*service["command"])
 
 
+@pytest.mark.full
 def test_compose_services_run_as_written_are_healthy_and_drain(
     project: Callable[..., Project], eventually: Callable[..., object]
 ) -> None:

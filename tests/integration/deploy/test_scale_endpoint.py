@@ -83,7 +83,7 @@ def told(shop, **wanted: object) -> bool:
     return (now := scale(shop)) != {} and {key: now[key] for key in wanted} == wanted
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_scale_follows_pending_and_running_tasks(shop):
     shop.start_celeriac("metrics")
     eventually(lambda: told(shop, workers=0.0, ready=0, running=0, slots=2), within=60)

@@ -160,6 +160,7 @@ def test_concurrent_coroutines_each_see_their_own_request(shop: Project, time_bu
     time_budget(took, 45)  # one after the other they take 150 s
 
 
+@pytest.mark.full
 def test_plain_functions_run_in_threads_beside_the_loop(shop: Project) -> None:
     x, thread, same = ask(shop, "t.plain.delay(4).get(timeout=60)")
     assert (x, same) == (4, True)

@@ -52,7 +52,7 @@ print(json.dumps([type(each.get(timeout=100, propagate=False)).__name__ for each
         *((name, "soft_time_limit", "SoftTimeLimitExceeded") for name in ("asyncio", "prefork", "processes")),
     ],
 )
-@pytest.mark.full(except_for=["asyncio-time_limit-TimeLimitExceeded"])
+@pytest.mark.full
 def test_pool_limit_stops_only_tasks_without_their_own(executor, limit, error, project):
     shop = project(
         plan=PLAN.format(executor=executor, limit=limit), tasks=TASKS.format(is_async=executor == "asyncio")

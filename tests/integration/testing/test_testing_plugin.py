@@ -281,6 +281,7 @@ def test_tasks_run_inline_and_can_be_asserted_on(shop):
     run(shop).assert_outcomes(passed=13)
 
 
+@pytest.mark.full
 def test_tasks_run_on_real_workers(shop):
     shop.makepyfile(test_workers=WORKERS)
     run(shop, *WITHOUT_SLOW_PLUGINS).assert_outcomes(passed=6)

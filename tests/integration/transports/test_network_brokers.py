@@ -86,7 +86,7 @@ def test_failed_task_becomes_a_dead_letter_that_can_be_replayed_once(shop, event
     assert "LETTER-" in again.stderr
 
 
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_up_runs_a_plan_and_drains_it(shop, eventually):
     up = shop.start_celeriac("up")
     added = shop.celeriac("send", "shop.add", "1", "1", "--wait", "50")

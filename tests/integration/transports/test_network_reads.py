@@ -49,7 +49,7 @@ def shop(request, project):
     return project(plan=PLAN, environ={"SHOP_BROKER": url})
 
 
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_queues_and_workers_of_a_network_broker_are_reported(shop):
     for queue in ("slow", "slow", "default"):
         assert shop.celeriac("send", "shop.add", "1", "2", "--queue", queue).returncode == 0

@@ -40,7 +40,7 @@ def count_connections(worker, port: int) -> int:
     return len({each.laddr for each in sockets if each.status == "ESTABLISHED" and each.raddr.port == port})
 
 
-@pytest.mark.full(except_for=["new"])
+@pytest.mark.full
 @pytest.mark.parametrize("history", ["new", "used"])
 def test_idle_worker_needs_few_requests_and_connections(project, tmp_path, history):
     settings = DISPOSABLE | {"shared_preload_libraries": "pg_stat_statements"}

@@ -105,6 +105,7 @@ def test_rabbitmq_rules_are_not_counted_as_checked_without_the_management_api(tm
     assert (examined.judged, ["broker_api" in rule.why for rule in examined.unjudged]) == (0, [True] * 3)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_broker_client_is_imported_before_the_readings_start():
     program = """

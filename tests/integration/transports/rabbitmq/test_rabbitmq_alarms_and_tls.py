@@ -129,6 +129,7 @@ def test_publisher_writes_nothing_more_once_it_has_been_blocked(
     assert "may have" not in str(second.value)
 
 
+@pytest.mark.full
 def test_worker_starts_consuming_over_tls_during_an_alarm(
     server: Server, project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:

@@ -62,6 +62,7 @@ def test_task_outlasts_the_timeout_of_the_server(rabbitmq_server, url, project, 
         stock.default_channel.queue_declare("default", durable=True, auto_delete=False, arguments=arguments)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("executor", "timeout_ms"),
     [
