@@ -62,6 +62,7 @@ from celeriac.steps import (
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks import deferring
+from servers.failing import failing
 from servers.shop import Shop
 
 #: For behaviour that does not depend on the store.
@@ -729,6 +730,26 @@ def test_a_task_waits_for_the_store_and_survives_a_lost_reply(shop, monkeypatch)
     monkeypatch.setattr(shop.flow.store, "compare_and_swap", write_and_lose_reply)
     result = load.delay()
     assert (shop.drain(), shop.ran, result.get(timeout=60)) == (1, ["a", "b"], ["a", "b"])
+
+
+@on_one_store
+@pytest.mark.parametrize("loses_reply", [False, True])
+def test_shutdown_defers_a_task_whose_first_step_is_waiting_for_the_store(shop, monkeypatch, loses_reply):
+    @shop.task
+    def load():
+        return celeriac.step("first", shop.note, "a")
+
+    result, outage = load.delay(), CoordinationUnavailable("COORD-003", "the store is unavailable")
+    with (
+        monkeypatch.context() as patch,
+        failing(shop.flow.store, "compare_and_swap", outage, loses_reply=loses_reply),
+    ):
+        patch.setattr(type(SLOT), "is_worker_draining", True)
+        shop.deliver()
+    assert (shop.ran, result.ready()) == ([], False)
+    shop.wake()
+    shop.drain()
+    assert (shop.ran, result.get(timeout=60), len(shop.documents())) == (["a"], "a", 1)
 
 
 @on_one_store

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from celery.exceptions import Ignore, Reject, TaskPredicate
 
-from celeriac.errors import CoordinationUnavailable, StepError
+from celeriac.errors import CoordinationUnavailable, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Suspension
@@ -158,10 +158,13 @@ class ResumableRun:
         try:
             self.session.claim()
         except CoordinationUnavailable as error:
-            message = f"{self.task_name} is deferred because its checkpoints cannot be read: {error.message}"
-            raise Blocked("TASK-027", message, wait=OUTAGE_WAIT, at=error.at, fix=error.fix) from error
+            raise self._outage_deferral(error) from error
         if self.session.stop is not None:
             raise Interruption(str(self.session.stop))
+
+    def _outage_deferral(self, error: CoordinationUnavailable) -> Blocked:
+        message = f"{self.task_name} is deferred because its checkpoints cannot be read: {error.message}"
+        return Blocked("TASK-027", message, wait=OUTAGE_WAIT, at=error.at, fix=error.fix)
 
     def new_entry(self, full_name: str, kind: Kind) -> Entry:
         """Return an entry that starts now, in the caller's scope."""
@@ -352,13 +355,18 @@ class ResumableRun:
             except CoordinationUnavailable as error:
                 fields = {"task": self.task_name, "task_id": self.session.message.id, "error": error.message}
                 emit("tasks", "steps.waiting", **fields)
+                outage = error
             if SLOT.is_worker_draining:
-                self.session.stop = self.session.stop or new_suspension(
-                    "shutdown", "its worker is shutting down"
-                )
+                self.session.stop = self.session.stop or self._stop_for_shutdown(outage)
                 await self.stopper.halt(mode)
             await mode.pause(backoff.next_delay_s())
         raise Interruption("the task has ended")
+
+    def _stop_for_shutdown(self, outage: CoordinationUnavailable) -> NotNow:
+        if self.session.is_open:
+            return new_suspension("shutdown", "its worker is shutting down")
+        # Without a journal, there is no checkpoint to continue from.
+        return self._outage_deferral(outage)
 
     def __enter__(self) -> None:
         """Do nothing. The journal is opened when it is needed."""
