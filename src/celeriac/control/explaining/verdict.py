@@ -294,7 +294,7 @@ def _describe_unknown_task(
     return (
         "unknown",
         "Nothing is known about this task. It is not pending, and it has no result and no dead letter.",
-        "results expire, and a task that ignores its result leaves no trace unless the plan has [records]",
+        "results and history expire, and without [records], a task that ignores its result leaves no trace",
     )
 
 
