@@ -8,7 +8,7 @@ from datetime import timedelta
 from threading import Event
 
 import pytest
-from celery import chord, group
+from celery import group
 from redis import Redis
 
 import celeriac
@@ -141,29 +141,6 @@ def test_frozen_run_sends_no_duplicate_after_a_resend_has_raised(redis_shop, mon
         frozen.result()
     shop.drain()
     assert shop.ran == ["resend", "resend", 1, 2]
-
-
-def test_children_and_a_chord_body_that_wait_for_a_limit_leave_keys_for_an_hour(redis_shop):
-    shop = redis_shop
-    limited = noting_task(shop)
-
-    @shop.task
-    def part():
-        limited.delay("ahead of the body")
-
-    @shop.task
-    def parent():
-        celeriac.call("children", group(limited.s(number) for number in range(3)))
-
-    limited.delay("first")
-    limited.delay("second")  # A process hands off the first blocked task of a queue itself.
-    parent.delay()
-    chord([part.s()], limited.si("body")).delay()
-    shop.drain()
-    assert shop.ran == ["first", "second", 0, 1, 2, "ahead of the body", "body"]
-    kept = lifetimes_s(shop, ":once:")
-    assert len(kept) >= 4
-    assert kept[-1] <= HOUR_S
 
 
 def test_blocked_child_is_not_duplicated_by_a_hand_off_that_resumes_hours_later(redis_shop):

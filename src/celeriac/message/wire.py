@@ -26,8 +26,6 @@ SEND_ONCE = "send:"
 HELD_ONCE = "held:"
 #: The prefixes of the idempotency keys of a `call`'s children, a chord's body and a scheduled run.
 CALL_ONCE, CHORD_ONCE, SCHEDULE_ONCE = "call:", "chord:", "schedule:"
-#: The prefix of the key for handing off such a task, if the send that has parked it has used up its own key.
-PARKED_ONCE = "parked:"
 #: How long a broker keeps an idempotency key by default.
 KEEP_KEYS_S = 30 * 86_400
 #: How long it keeps one that only has to outlast the requests and the messages that are in flight.

@@ -41,7 +41,7 @@ LIMIT = '[tasks."shop.target"]\nconcurrency = 1\n'
 SCHEDULE = '[schedules.often]\ntask = "shop.target"\nevery = "2s"\n'
 TASKS = """
 import os, signal, time
-from celery import group, shared_task
+from celery import shared_task
 import celeriac
 from celeriac.publish import publisher
 
@@ -60,11 +60,6 @@ def part(seconds=0):
 @shared_task(name="shop.parent")
 def parent():
     celeriac.call("child", target.s())
-    note("finished", "parent")
-
-@shared_task(name="shop.parent_of_many")
-def parent_of_many():
-    celeriac.call("children", group(target.s() for _ in range(20)))
     note("finished", "parent")
 
 def publish_batch(channel, messages, declare, publish=publisher.publish_batch):
@@ -92,8 +87,6 @@ from shop_tasks import *
 
 if "child" in sys.argv:
     parent.delay()
-if "children" in sys.argv:
-    parent_of_many.delay()
 if "chord" in sys.argv:
     chord([part.s()], target.s()).delay()
 if "outbox" in sys.argv:
@@ -130,9 +123,9 @@ class Shop:
         with closing(celeriac.create_app(self.project.folder / "celeriac.toml")) as app:
             app.send_task("shop.part", (1,)).get(timeout=120)
 
-    def start(self, role: str, release: str = "new", *, freezes: bool = False, pool: str = "web"):
+    def start(self, role: str, release: str = "new", *, freezes: bool = False):
         self._replica += 1
-        arguments = ["beat"] if role == "beat" else ["worker", pool, f"--replica={self._replica}"]
+        arguments = ["beat"] if role == "beat" else ["worker", "web", f"--replica={self._replica}"]
         variables = ["FREEZE=1"] if freezes else []
         if release == "old":
             variables.append(f"PYTHONPATH={self.project.folder}:{self._unpack_previous_release()}")
@@ -242,21 +235,6 @@ def test_spooled_task_is_sent_once_if_its_publisher_crashes_and_the_next_starts_
     eventually(lambda: max(shop.lifetimes_s()) <= HOUR_S and shop.notes("ran"), within=120)
     shop.wait_for_queue()
     assert len(shop.notes("ran")) == 1
-
-
-@pytest.mark.full
-def test_worker_of_the_previous_release_runs_the_children_that_ours_has_parked(make):
-    shop = make(
-        "redis", LIMIT + 'queue = "old"\n[queues.old]\n[pools.old]\nqueues = ["old"]\nconcurrency = 1\n'
-    )
-    shop.send("children")
-    shop.start("worker")
-    eventually(lambda: len(shop.lifetimes_s()) >= 20, within=120)
-    shop.start("worker", "old", pool="old")
-    eventually(lambda: shop.notes("finished"), within=120)
-    assert len(shop.notes("ran")) == len(set(shop.notes("ran"))) == 20
-    # The worker hands off the first blocked child itself, and a sweeper may hand off another.
-    assert sum(seconds > HOUR_S for seconds in shop.lifetimes_s()) < 10
 
 
 @pytest.mark.full

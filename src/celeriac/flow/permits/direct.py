@@ -24,7 +24,7 @@ from celeriac.coordination.permits import (
 from celeriac.errors import BrokerError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, encode_record_ending
 from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.transports.driver import DatabaseDriver
@@ -52,12 +52,9 @@ class DirectRoute(ABC):
             message.exchange  # Its queues depend on the bindings at the time of its release.
             or message.due_at  # A stored ETA is on another clock.
             or message.deferrals  # It may give up a reservation, which releases another task.
-            or (message.is_hand_off and not self._accepts_hand_off(message))
+            # The send uses up its key, under which a worker of 0.2 could park it again and then lose it.
+            or message.is_hand_off
         )
-
-    def _accepts_hand_off(self, message: TaskMessage) -> bool:
-        # The send uses up its key, under which another process could park it again and then lose it.
-        return False
 
     @abstractmethod
     def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
@@ -89,16 +86,8 @@ class _ScriptRoute(DirectRoute):
     def _permits(self) -> BrokerPermitStore:
         return cast("BrokerPermitStore", self._context.permits)
 
-    def _accepts_hand_off(self, message: TaskMessage) -> bool:
-        """Accept a message whose sender can release its key. The script that queues a parked task needs no key."""
-        return (message.once or "").startswith((wire.CALL_ONCE, wire.CHORD_ONCE, wire.SCHEDULE_ONCE))
-
     def attach_gate(self, message: TaskMessage, limits: Sequence[GateLimit]) -> None:
-        parked = with_deduplication_key(message)
-        if message.is_hand_off:
-            # The send uses up the message's key. A process that hands it off may freeze, and so needs a lasting one.
-            parked.once = f"{wire.PARKED_ONCE}{message.once}"
-        message.gate = self._permits.build_gate(limits, encode_record_ending(parked))
+        message.gate = self._permits.build_gate(limits, encode_record_ending(with_deduplication_key(message)))
 
     def note_handed_off(self, messages: Sequence[TaskMessage]) -> None:
         """Remember the broker's lists to which this process has just published released tasks.
