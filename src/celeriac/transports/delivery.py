@@ -135,7 +135,8 @@ class MessageDeliverer(ABC, Generic[Item]):
     @property
     def seconds_until_poll(self) -> float:
         """What is left of the polling interval. A full consumer cannot poll, and starts another interval."""
-        return (self._polled_at - time.monotonic()) % self.poll_interval_s
+        interval_s = self.poll_interval_s
+        return interval_s - (time.monotonic() - self._polled_at) % interval_s
 
     def request_fetch(self) -> None:
         """Make the next event loop iteration fetch messages from the broker."""
