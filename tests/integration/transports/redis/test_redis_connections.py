@@ -141,12 +141,12 @@ def test_polling_slows_down_until_a_message_or_a_queue_is_added(tmp_path: Path, 
             assert [interval_after(seconds) for seconds in (0, 2, 3600)] == [0.05, 0.2, 0.5]
             connection.Producer().publish("wakes it", routing_key="jobs")
             assert [interval_after(seconds) for seconds in (0, 3600)] == [0.05, 0.5]
-            assert consumer.channel.seconds_until_poll == 0.5  # The clock has not moved since the poll.
             # A wait that was interrupted must not begin a whole interval again.
-            later = Mock(**{"monotonic.return_value": consumer.channel._delivery._polled_at + 0.4})
-            with monkeypatch.context() as patch:
-                patch.setattr("celeriac.transports.delivery.time", later)
-                assert consumer.channel.seconds_until_poll == pytest.approx(0.1)
+            for elapsed_s, left_s in ((0.0, 0.5), (0.4, 0.1)):
+                later = Mock(**{"monotonic.return_value": consumer.channel._delivery._polled_at + elapsed_s})
+                with monkeypatch.context() as patch:
+                    patch.setattr("celeriac.transports.delivery.time", later)
+                    assert consumer.channel.seconds_until_poll == pytest.approx(left_s)
             consumer.add_queue(Queue("other"))
             consumer.consume()
             assert interval_after(0) == 0.05
