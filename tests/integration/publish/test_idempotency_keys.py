@@ -248,6 +248,18 @@ def test_key_that_cannot_be_released_lasts_as_long_as_the_plan_says(make, broker
     assert shop.lifetimes_s() == [pytest.approx(3 * 86_400, abs=600)]
 
 
+def test_key_of_a_blocked_child_on_postgresql_lasts_as_long_as_the_plan_says(make):
+    shop = make("postgres", LIMIT)
+    plan = shop.project.folder / "celeriac.toml"
+    plan.write_text(plan.read_text().replace("[celeriac]", '[celeriac]\nkeep_keys = "3d"'))
+    tasks = TASKS.replace('"child", target.s()', '"children", group(target.s() for _ in range(4))')
+    shop.project.write("shop_tasks.py", f"from celery import group\n{tasks}")
+    shop.send("child")
+    shop.start("worker")
+    eventually(lambda: shop.notes("finished"), within=120)
+    assert max(shop.lifetimes_s()) == pytest.approx(3 * 86_400, abs=600)
+
+
 #: A frozen worker keeps its messages on SQLite, so only a beat or a relay can have a successor there.
 HAND_OFFS = [
     (broker, kind)

@@ -26,6 +26,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, encode_record_ending
+from celeriac.runtime import keep_keys_s
 from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.transports.driver import DatabaseDriver
 from celeriac.transports.registry import driver_of
@@ -70,7 +71,7 @@ class DirectRoute(ABC):
 
 def find_direct_route(context: FlowContext, final_reservation: FinalReservation) -> DirectRoute | None:
     """Return the route of an app's broker without connecting, or None if the store is in another database."""
-    connection = context.app.connection_for_write()
+    connection = context.app.connection_for_write(transport_options={"keep_keys": keep_keys_s(context.app)})
     driver = driver_of(connection)
     if not driver.can_park(connection, str(context.app.conf.broker_write_url), context.plan.coordination):
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -140,9 +140,7 @@ class MessageWriter:
             or not (queue.isprintable() and len(queue) <= _MAX_DEFERRED_QUEUE_NAME)
         ):
             return False
-        columns, *_ = encoded = encode_message_columns_and_content(
-            message.message, queue, self._transport.clock.wall()
-        )
+        columns, *_ = encoded = self._encode(message.message, queue, self._transport.clock.wall())
         if columns.envelope_size + (columns.body_size or 0) > MAX_DEFERRED_BYTES:
             return False
         self.follow_ups.get().add(encoded, backend)
@@ -165,11 +163,14 @@ class MessageWriter:
             BrokerError: If the statement fails.
         """
         now, receipt = self._transport.clock.wall(), os.urandom(16).hex()
-        batch = [encode_message_columns_and_content(to_payload(item), item.queue, now) for item in messages]
+        batch = [self._encode(to_payload(item), item.queue, now) for item in messages]
         # A transaction is never repeated, so the statement deletes its own receipt.
         request = self._build_request(receipt, batch, {"confirmed": receipt}, is_retry=False)
         with self._transport.database.translating_errors():
             session.fetch_value(*request)
+
+    def _encode(self, payload: Mapping[str, Any], queue: str, now: float, copy: int = 0) -> EncodedMessage:
+        return encode_message_columns_and_content(payload, queue, now, copy, self._transport.keep_keys_s)
 
     def _build_request(
         self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, Any], *, is_retry: bool
@@ -229,9 +230,7 @@ class MessageWriter:
             if (gate := payload.get(GATE)) is not None:
                 gates[len(batch)], payload = gate, {**payload, "headers": gate.headers}
             for copy, queue in enumerate(route):
-                columns, envelope, body = encode_message_columns_and_content(
-                    payload, queue, now, copy, self._transport.keep_keys_s
-                )
+                columns, envelope, body = self._encode(payload, queue, now, copy)
                 if columns.ttl_s is None:
                     columns.ttl_s = route[queue]
                 batch.append((columns, envelope, body))
