@@ -35,6 +35,8 @@ KEEP_S, WEEK_S = 120, 7 * 86_400
 ROUND_S, ROUNDS_PER_SAMPLE, BLOCK = 10, 3, 30
 #: These tables get rows as time passes, whatever the load, and keep them for an hour or more.
 TIME_SERIES = ("queue_depths", "stats", "activity", "incident")
+#: The notifier and the console read three hours of activity. `test_simulated_day.py` tests them once that has filled.
+WARMING_UP_MIB = 6
 #: The index of stored schedules has up to 256 documents, which would take hours to appear. These names share one.
 SCHEDULE_NAMES = [
     name for name in map("customer-{}".format, range(int(MINUTES * 4000))) if crc32(name.encode()) % 256 == 0
@@ -145,7 +147,11 @@ def is_growing(name: str, medians: list[float]) -> bool:
         return last > middle * 1.25 + 8 and not any(table in name for table in TIME_SERIES)
     if name.startswith("KiB"):
         return last > middle * 1.25 + 64
-    return last > middle + (3 if "MiB" in name else 6) and not name.startswith("private")
+    if name.startswith("private"):
+        return False
+    if name.startswith("RSS"):
+        return last > middle + (WARMING_UP_MIB if name.endswith(("notifier", "console")) else 3)
+    return last > middle + 6
 
 
 @pytest.mark.soak
