@@ -46,6 +46,13 @@ Measurers = dict[str, Callable[[], dict[str, Any]]]
     help="Run only these default workloads.",
 )
 @click.option("--stored/--ignored", default=True, help="Whether the tuned systems store results.")
+@click.option(
+    "--rabbitmq-latency",
+    "latency_ms",
+    default=0,
+    type=click.IntRange(0),
+    help="Milliseconds to add to each round trip.",
+)
 @click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
 def main(
     *,
@@ -56,16 +63,18 @@ def main(
     only: tuple[str, ...],
     workloads: tuple[str, ...],
     stored: bool,
+    latency_ms: int,
     loaded: bool,
 ) -> None:
     """Measure Celeriac and its peers. A complete run writes its measurements to benchmarks/results/."""
-    is_complete = stored and not (quick or only or workloads)
+    is_complete = stored and not (quick or only or workloads or latency_ms)
     if publishes and not is_complete:
         raise click.UsageError(
-            "--publish needs a complete run: omit --quick, --only, --workload and --ignored"
+            "--publish needs a complete run: omit --quick, --only, --workload, --ignored and --rabbitmq-latency"
         )
     scale = QUICK_SCALE if quick else 1.0
     servers = SharedServers()
+    servers.rabbitmq_latency_s = latency_ms / 1000
     selected = {
         "ordinary": _select_ordinary(only, scale) if stored and not workloads else {},
         "defaults": _select_defaults(servers, only, workloads or tuple(WORKLOADS), scale) if stored else {},

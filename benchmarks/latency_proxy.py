@@ -1,4 +1,4 @@
-"""A TCP proxy that adds 0.5 ms each way. `python -m benchmarks.latency_proxy PORT` prints the proxy's port."""
+"""A TCP proxy that delays data. `python -m benchmarks.latency_proxy PORT DELAY_S` prints the proxy's port."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-# The one-way delay.
+# The default delay in each direction.
 DELAY_S = 0.0005
 
 
 @contextmanager
-def running_proxy(port: int) -> Iterator[int]:
+def running_proxy(port: int, delay_s: float = DELAY_S) -> Iterator[int]:
     """Run the proxy in a subprocess and yield its port."""
-    command = [sys.executable, "-m", "benchmarks.latency_proxy", str(port)]
+    command = [sys.executable, "-m", "benchmarks.latency_proxy", str(port), str(delay_s)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:
@@ -28,7 +28,8 @@ def running_proxy(port: int) -> Iterator[int]:
 class _ProxyConnection(asyncio.Protocol):
     """One side of a proxied connection. It forwards received data to the other side."""
 
-    def __init__(self, other: _ProxyConnection | None = None) -> None:
+    def __init__(self, delay_s: float, other: _ProxyConnection | None = None) -> None:
+        self._delay_s = delay_s
         self.other = other
         self.transport: asyncio.Transport | None = None
         self._early: list[bytes] = []
@@ -41,7 +42,7 @@ class _ProxyConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         assert self.other is not None
-        asyncio.get_running_loop().call_later(DELAY_S, self.other.write, data)
+        asyncio.get_running_loop().call_later(self._delay_s, self.other.write, data)
 
     def write(self, data: bytes) -> None:
         if self.transport is None:
@@ -54,13 +55,13 @@ class _ProxyConnection(asyncio.Protocol):
             self.other.transport.close()
 
 
-async def _serve(port: int) -> None:
+async def _serve(port: int, delay_s: float) -> None:
     loop = asyncio.get_running_loop()
     tasks = set()
 
     def accept() -> _ProxyConnection:
-        client_side = _ProxyConnection()
-        client_side.other = _ProxyConnection(client_side)
+        client_side = _ProxyConnection(delay_s)
+        client_side.other = _ProxyConnection(delay_s, client_side)
         task = loop.create_task(
             loop.create_connection(lambda: client_side.other or client_side, "127.0.0.1", port)
         )
@@ -76,4 +77,4 @@ async def _serve(port: int) -> None:
 if __name__ == "__main__":
     # Other selectors round timeouts to whole milliseconds.
     loop = asyncio.SelectorEventLoop(selectors.SelectSelector())
-    loop.run_until_complete(_serve(int(sys.argv[1])))
+    loop.run_until_complete(_serve(int(sys.argv[1]), float(sys.argv[2])))

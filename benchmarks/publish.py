@@ -89,8 +89,8 @@ def _render_readme_figures(run: dict[str, Any]) -> str:
         f"or on RabbitMQ where the row says so.{_load_warning(run)}\n\n"
         f"{tables.defaults_table(rounds, shown)}\n\n"
         "† Stock Celery can lose tasks when its worker is killed. "
-        f"[Performance]({PERFORMANCE_LINK}) has the method, more systems, "
-        "and a test of chains on RabbitMQ in which Celeriac had no advantage."
+        f"[Performance]({PERFORMANCE_LINK}) has the method and more systems. "
+        "On RabbitMQ, the advantage in chains disappears when the server's confirmations are slow."
     )
 
 

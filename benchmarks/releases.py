@@ -27,7 +27,7 @@ from tests.servers.redis_server import running_redis
 
 ROUNDS = 15
 #: The prefetch and the number of tasks in one turn, by executor.
-_EXECUTORS = {"solo": (100, 1000), "prefork": (100, 500)}
+_EXECUTORS = {"solo": (100, 1000), "prefork": (100, 500), "processes": (100, 1000)}
 _TIMEOUT_S = 300
 _PLAN = """\
 [celeriac]
