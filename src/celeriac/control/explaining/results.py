@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from celery.states import PENDING
@@ -10,9 +10,6 @@ from celery.states import PENDING
 from celeriac.errors import CeleriacError
 from celeriac.schedule.sending import has_result_backend
 from celeriac.transports.generic import summarize_error
-
-if TYPE_CHECKING:
-    pass
 
 
 class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
