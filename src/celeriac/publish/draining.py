@@ -119,10 +119,14 @@ def publish_and_delete_records(
             _send_combined_batch(send, [message for _, batch in combinable for message in batch])
             store.remove([record.number for record, _ in combinable])
             return combinable
-    published = (
-        (record, _send_single_record(store, send, record, batch, full)) for record, batch in readable
-    )
-    return [(record._replace(tasks=len(sent)), sent) for record, sent in published if sent]
+    deleted = []
+    for record, batch in readable:
+        sent = _send_single_record(store, send, record, batch, full)
+        if len(sent) == len(batch):
+            deleted.append((record, batch))
+        elif sent:
+            deleted.append((record._replace(tasks=len(sent)), sent))
+    return deleted
 
 
 class _CombinedBatchRejected(Exception):
