@@ -98,8 +98,9 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
 def publish_and_delete_records(
     store: UnsentRecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
 ) -> list[DecodedRecord]:
-    """Publish records, delete them from their store, and return those that were deleted, or the part that was.
+    """Publish records, delete them from their store, and return the deleted records.
 
+    If a queue has room for only some of a record's tasks, only those are deleted and returned.
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
 
     Raises:

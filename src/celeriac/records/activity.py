@@ -169,7 +169,7 @@ class ActivityStore(RecordsDatabase):
 
 
 def group_by(rows: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
-    """Return the rows that have each key."""
+    """Group rows by a key."""
     groups = defaultdict(list)
     for row in rows:
         groups[key(row)].append(row)

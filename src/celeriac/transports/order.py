@@ -51,7 +51,7 @@ class QueueOrder:
         self._last_turn[queue] = next(self._turns)
 
     def forget(self, queue: str) -> None:
-        """Drop the turn of a queue that will not be consumed again."""
+        """Remove a queue that will not be consumed again from the rotation."""
         self._last_turn.pop(queue, None)
 
     def fetch_limit_per_queue(self, capacity: int, queues: Sequence[str]) -> int:

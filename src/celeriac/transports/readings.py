@@ -14,7 +14,7 @@ TASK_RESULTS = "task results"
 
 
 class MemoryShare(msgspec.Struct, frozen=True):
-    """The estimated memory that one kind of data uses. Foreign keys are neither Celery's nor Celeriac's."""
+    """The estimated memory that one kind of data uses. `is_foreign` marks another application's data."""
 
     kind: str
     size_bytes: int

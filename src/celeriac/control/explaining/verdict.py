@@ -26,7 +26,13 @@ Verdict = Literal[
 
 
 class Command(msgspec.Struct, frozen=True):
-    """A next step whose `text` names a command. If that only `shows` something, the console links there."""
+    """A next step that suggests a command.
+
+    Attributes:
+        text: The sentence that contains the command.
+        shows: What the command displays, if it changes nothing. The console links to the equivalent page.
+        id: The id of the task or the dead letter that it displays.
+    """
 
     text: str
     shows: Literal["task", "letter", "doctor"] | None = None
@@ -117,7 +123,7 @@ def describe_blocked_task(task: PendingTask, *, takes_value: bool = False) -> Ve
 
 
 def suggest_why(task_id: str, introduction: str = "") -> Command:
-    """Return the next step of looking at another task."""
+    """Return a next step that suggests `celeriac why` for another task."""
     return Command(f"{introduction}celeriac why {shell_quote(task_id)}", "task", task_id)
 
 
