@@ -54,6 +54,8 @@ SEEDS_IN_CI = {
 }
 TENANT_SEEDS = (1003, 1072, 1142)
 SOAK_SEEDS = range(1000, 1000 + int(os.environ.get("CELERIAC_SOAK_SEEDS", "1000")))
+#: A scenario takes several seconds, so all seeds in one test would exceed its timeout.
+_SEEDS_PER_TEST = 20
 _HISTORY_LINES = 80
 
 pytestmark = pytest.mark.timeout(3600)
@@ -195,6 +197,18 @@ def test_a_fault_does_not_change_the_order_of_an_ordered_key(simulate, store):
     assert_no_violations(store, [*reports, *simulate(store, *TENANT_SEEDS)])
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("store", ["sqlite", "redis-broker", "postgres-broker"])
+def test_a_fault_loses_nothing_of_a_spooled_group_that_is_longer_than_its_queue(simulate, store):
+    assert_no_violations(store, faults_at_hand_offs(simulate, store, "spool", is_exhaustive=False))
+
+
+def test_a_spool_whose_commit_fails_does_not_promise_that_nothing_was_sent(simulate):
+    [report] = simulate("sqlite", "spool/lost reply/3")
+    assert_no_violations("sqlite", [report])
+    assert "is in doubt: NotSent SEND-004" in "".join(report["history"])
+
+
 def test_a_crash_in_replace_repeats_no_step_of_the_replacement(simulate):
     assert_no_violations("sqlite", simulate("sqlite", 417))
 
@@ -228,8 +242,10 @@ def test_an_injected_bug_is_found(simulate, name):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("store", STORES)
-def test_many_generated_scenarios_keep_the_guarantees(simulate, store):
-    assert_no_violations(store, simulate(store, *SOAK_SEEDS))
+@pytest.mark.parametrize("first_seed", SOAK_SEEDS[::_SEEDS_PER_TEST])
+def test_many_generated_scenarios_keep_the_guarantees(simulate, store, first_seed):
+    seeds = range(first_seed, min(first_seed + _SEEDS_PER_TEST, SOAK_SEEDS.stop))
+    assert_no_violations(store, simulate(store, *seeds))
 
 
 @pytest.mark.soak

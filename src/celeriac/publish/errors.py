@@ -12,7 +12,7 @@ from celeriac.errors import SendingError
 class NotSent(SendingError, OperationalError):
     """The broker did not accept a task within the sending deadline.
 
-    `sent_nothing` is False if the broker may have stored the task without confirming it.
+    `sent_nothing` is False if the broker or the spool may have stored the task without confirming it.
     """
 
     sent_nothing = True

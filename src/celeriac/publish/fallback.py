@@ -213,7 +213,8 @@ class SpoolOrRaiseFallback:
             yield
         except NotSent as refusal:
             if sent:
-                raise self._to_not_sent_error(refusal, sent, left, in_doubt) from refusal
+                is_unconfirmed = in_doubt or not refusal.sent_nothing
+                raise self._to_not_sent_error(refusal, sent, left, is_unconfirmed) from refusal
             if not in_doubt:
                 raise
             unconfirmed = NotSent(refusal.code, f"{refusal.summary}.", at=refusal.at, fix=refusal.fix)

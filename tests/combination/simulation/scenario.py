@@ -6,6 +6,7 @@ import itertools
 import random
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 UNIQUE = ("join", "drop", "replace", "again")
 MERGING = (*UNIQUE, "debounce")
@@ -272,6 +273,14 @@ def with_order_and_fault_at(kind: str, hand_off: int) -> Scenario:
     return Scenario(hand_off, ("concurrency", "limit"), ("ordered", "fair"), (*fault, *sends))
 
 
+def with_spool_and_fault_at(kind: str, hand_off: int) -> Scenario:
+    """Return a scenario that spools a group and a chord that are longer than their queue, with one fault."""
+    fault = [Fault(kind, skip=hand_off, duration_s=7.0)] if kind else []
+    outage = Fault("broker outage", "sender", duration_s=20.0)
+    sends = (Send("other", form="group"), Send("other", form="chord"), Send())
+    return Scenario(0, ("concurrency",), ("spool", "short queue"), (*fault, outage, *sends))
+
+
 def with_late_dependent(policies: tuple[str, ...]) -> Scenario:
     """Return a scenario with two dependents: of a call that left no outcome, and of one that is blocked for long."""
     forgotten = (Send(), Wait(OUTCOME_REMEMBERED_S + 5), Send(form="after"))
@@ -286,6 +295,14 @@ def with_every_sender(policies: tuple[str, ...]) -> Scenario:
     return Scenario(0, policies, ("outbox",), (*sends[:4], Audit(), *sends[4:], Audit()))
 
 
+_FIXED_SCENARIOS = {
+    "children": with_children_and_fault_at,
+    "ordered": with_order_and_fault_at,
+    "spool": with_spool_and_fault_at,
+    "steps": with_steps_and_fault_at,
+}
+
+
 def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
     """Yield the scenarios for seeds such as "7", ranges such as "0-99", and names such as "rate+batch/lost reply/3"."""
     for name in names:
@@ -293,18 +310,10 @@ def parse(names: Iterable[str]) -> Iterator[tuple[str, Scenario]]:
             yield name, with_late_dependent(tuple(name.partition("/")[0].split("+")))
         elif name.endswith("/every sender"):
             yield name, with_every_sender(tuple(name.partition("/")[0].split("+")))
-        elif name.startswith("children/"):
-            _, kind, hand_off = name.split("/")
-            yield name, with_children_and_fault_at(kind, int(hand_off))
-        elif name.startswith("ordered/"):
-            _, kind, hand_off = name.split("/")
-            yield name, with_order_and_fault_at(kind, int(hand_off))
-        elif name.startswith("steps/"):
-            _, kind, hand_off = name.split("/")
-            yield name, with_steps_and_fault_at(kind, int(hand_off))
         elif "/" in name:
-            policies, kind, hand_off = name.split("/")
-            yield name, with_fault_at(tuple(policies.split("+")), kind, int(hand_off))
+            subject, kind, hand_off = name.split("/")
+            build = _FIXED_SCENARIOS.get(subject) or partial(with_fault_at, tuple(subject.split("+")))
+            yield name, build(kind, int(hand_off))
         else:
             first, _, last = name.partition("-")
             for seed in range(int(first), int(last or first) + 1):

@@ -203,7 +203,9 @@ class Deployment:
             f'broker = "{self.broker}"',
             "" if self.store == "redis-broker" else f'coordination = "{self.coordination}"',
             f'results = "{self.results}"\nstate = "sqlite:///{self.directory}/records.db"',
-            f'[queues.{QUEUE}]\n[pools.main]\nqueues = ["{QUEUE}"]\nexecutor = "threads"',
+            f"[queues.{QUEUE}]",
+            "max_length = 1" if scenario.has("short queue") else "",
+            f'[pools.main]\nqueues = ["{QUEUE}"]\nexecutor = "threads"',
             "[sending]",
         ]
         if scenario.has("spool"):
