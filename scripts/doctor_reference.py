@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from celeriac.doctor.finding import DoctorRule
 from celeriac.doctor.rules import RULES
 from celeriac.doctor.snapshot import READING_TIMEOUT_S
 
@@ -56,16 +57,12 @@ JSON = """
 
 def render_page() -> str:
     """Return the text of the page."""
-    told = [(rule, *_words(rule.about)) for rule in RULES]
-    parts = [
-        f"\n## {rule.name}\n\n*{rule.code}, {rule.level}.* {first}\n{rest}\n" for rule, first, rest in told
-    ]
-    return HEAD.format(within=READING_TIMEOUT_S) + "".join(parts) + JSON
+    return HEAD.format(within=READING_TIMEOUT_S) + "".join(map(_render_rule, RULES)) + JSON
 
 
-def _words(about: str) -> tuple[str, str]:
-    first, _, rest = about.partition("\n\n")
-    return " ".join(first.split()), rest
+def _render_rule(rule: DoctorRule) -> str:
+    text = "\n".join(rule.paragraphs)
+    return f"\n## {rule.name}\n\n*{rule.code}, {rule.level}.* {text}\n"
 
 
 def main(arguments: list[str]) -> int:

@@ -81,16 +81,16 @@ class CeleriacError(Exception):
         super().__init__(code, safe_message)
         self.code = code
         self.message = safe_message
-        #: The text for other errors to quote. It omits what `ending_with` adds.
+        #: The text for titles, and for other errors to quote. It omits what `ending_with` adds.
         self.summary = safe_message.strip().partition("\n")[0].rstrip(".")
         self.at = None if at is None else redaction.shortened(redaction.sanitize_line(at), _MAX_MESSAGE_CHARS)
         self.known = tuple(map(redaction.sanitize_line, known))
         self.fix = None if fix is None else redaction.shortened(redaction.sanitize(fix), _MAX_MESSAGE_CHARS)
         self.is_permanent, self.is_not_found = is_permanent, is_not_found
 
-    def ending_with(self, assurance: str) -> Self:
-        # An assurance such as "Nothing was sent." may be false of an error that quotes this one.
-        self.message += f" {assurance}"
+    def ending_with(self, consequence: str) -> Self:
+        # A consequence such as "Nothing was sent." may be false of an error that quotes this one.
+        self.message += f" {redaction.sanitize(consequence)}"
         self.args = self.code, self.message
         return self
 

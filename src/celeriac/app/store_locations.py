@@ -81,20 +81,19 @@ class FormerStore(msgspec.Struct, frozen=True):
         if self.trouble is None:
             return PlanError(
                 "PLAN-360",
-                f"the coordination store has changed, and the old one still holds {', '.join(self.contents)}. "
-                "Processes with this plan do not see them.",
+                f"the coordination store has changed, and the old one still holds {', '.join(self.contents)}.",
                 at=shown,
                 fix="run `celeriac move --coordination`, or set [celeriac].coordination to the old store",
                 severity=severity,
-            )
+            ).ending_with("Processes with this plan do not see them.")
         return PlanError(
             "PLAN-361",
             "the coordination store has changed, and the old one may hold stored schedules, blocked tasks or "
-            f"checkpoints. It cannot be inspected: {self.trouble}.",
+            "checkpoints.",
             at=shown,
             fix="run `celeriac move --coordination --from URL`; if it is gone, pass --forget instead of --from",
             severity="warning",
-        )
+        ).ending_with(f"It cannot be inspected: {self.trouble}.")
 
 
 class StoreLocations:

@@ -59,7 +59,15 @@ class StoredCall(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class UnreadableTaskCall(Exception):
-    """The message is not a valid task call. The exception message gives the reason."""
+    """The message is not a valid task call.
+
+    Attributes:
+        reason: Why, without the detail that differs from one message to the next.
+    """
+
+    def __init__(self, reason: str, detail: object = None) -> None:
+        super().__init__(reason if detail is None else f"{reason} ({detail})")
+        self.reason = reason
 
 
 def decode_call(letter: Letter, app: Celery) -> DecodedCall | StoredCall:
@@ -90,7 +98,7 @@ def load_message(letter: Letter, app: Celery) -> TaskMessage:
         body, (message.body, _, _) = load_call_briefly(app, message)
         require_declared_tasks(message.name, body, stub[2])
     except (KombuError, LookupError, TypeError, AttributeError) as error:
-        raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
+        raise UnreadableTaskCall("its body cannot be decoded", error) from error
     message.payload_reference = None
     return message
 
@@ -151,7 +159,7 @@ def _decode_body(message: TaskMessage, app: Celery) -> Any:
             return json.loads(message.body)
         return json.loads(_dumps_json(_deserialize(message, app)))
     except (ValueError, TypeError, LookupError, RecursionError, KombuError) as error:
-        raise UnreadableTaskCall(f"its body cannot be decoded ({error})") from error
+        raise UnreadableTaskCall("its body cannot be decoded", error) from error
 
 
 def _decode_protocol_2_call(headers: Mapping[str, Any], body: Any) -> DecodedCall:

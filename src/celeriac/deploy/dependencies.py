@@ -209,12 +209,11 @@ def warn_of_outdated_requirements(folder: Path, extras: Iterable[str]) -> list[P
     return [
         PlanError(
             "PLAN-273",
-            f"the project requires {requirement}, but Celeriac needs {needed}. "
-            "Installing the project's dependencies, as an image does, would break Celeriac.",
+            f"the project requires {requirement}, but Celeriac needs {needed}.",
             at=str(root / (declared.main_file or "pyproject.toml")),
             fix="raise the version in that requirement",
             severity="warning",
-        )
+        ).ending_with("Installing the project's dependencies, as an image does, would break Celeriac.")
         for requirement, needed in find_outdated_requirements(requirements, extras).items()
     ]
 

@@ -145,20 +145,13 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
             change = _find_change(signal, own, totals, timeline, now)
             if change and signal.name in ("drop", "wait", "slower", "faster"):
                 change = _with_steadiness(change, totals, timeline)
-            is_share = signal.kind == "share" and signal.name not in ("crashes", "unfinished")
-            if signal in (FAILURES, SLOWER) or (change and is_share):
-                change = _concentrate(signal, change, pairs.get(task, []), workers, now) or change
-                change = change and replace(change, has_new_workers=_has_new_workers(change, workers))
+            change = _with_workers(signal, change, pairs.get(task, []), workers, now)
             if change is None or (signal is FAILURES and _is_only_polling(change)):
                 continue
             known = changes.get((task, signal.name))
             if known is None or (signal is SENDS and known.before is None):
                 changes[task, signal.name] = replace(change, is_lead=change.is_lead or signal in LEADS)
-    waits = sorted(
-        (each for each in changes.values() if each.signal == "wait"),
-        key=lambda each: (not each.is_lead, each.affected),
-    )
-    for wait in {each.queues: each for each in waits if each.queues}.values():
+    for wait in _worst_wait_by_queues(changes.values()):
         for cause in _explain_backlog(wait, rows, timeline, now):
             known = changes.get((cause.task, cause.signal))
             if known is None or known.before is None or known.is_lead:
@@ -167,6 +160,31 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
                 )
     found = (change for change in changes.values() if with_leads or not change.is_lead)
     return sorted(found, key=lambda change: (-change.affected, change.task))
+
+
+def _with_workers(
+    signal: Signal,
+    change: Change | None,
+    pairs: Sequence[ActivityRow],
+    workers: Mapping[str, list[ActivityRow]],
+    now: float,
+) -> Change | None:
+    """Add the workers on which a change is concentrated. Failures and slowness may show only on one worker."""
+    is_share = signal.kind == "share" and signal.name not in ("crashes", "unfinished")
+    may_concentrate = signal in (FAILURES, SLOWER) or (is_share and change is not None)
+    if not may_concentrate:
+        return change
+    change = _concentrate(signal, change, pairs, workers, now) or change
+    if change is None:
+        return None
+    return replace(change, has_new_workers=_has_new_workers(change, workers))
+
+
+def _worst_wait_by_queues(changes: Iterable[Change]) -> list[Change]:
+    """Return one longer wait for each set of queues: not a lead if possible, and with the most affected calls."""
+    waits = [each for each in changes if each.signal == "wait" and each.queues]
+    waits.sort(key=lambda each: (not each.is_lead, each.affected))
+    return list({each.queues: each for each in waits}.values())
 
 
 def _is_only_polling(change: Change) -> bool:

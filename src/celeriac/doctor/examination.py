@@ -110,7 +110,7 @@ def run_rules(
 
 
 def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:
-    title, _, details = rule.about.replace("`", "").partition("\n\n")
+    title, impact, *_ = (paragraph.replace("`", "") for paragraph in rule.paragraphs)
     kind, name = msgspec.structs.astuple(finding.subject) if finding.subject else ("", "")
     at = finding.at or (f"{kind} {name}" if kind else format_url_without_secrets(plan.broker))
     # The call or the worker that a finding about a task points to can change.
@@ -129,7 +129,7 @@ def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:
         level=finding.level or rule.level,
         at=at,
         title=finding.title or title.rstrip("."),
-        impact=finding.impact or " ".join(details.split()).partition(". ")[0].rstrip(".") + ".",
+        impact=finding.impact or impact,
         queues=queues,
         workers=workers,
         pools=tuple(pools or (it for it, pool in plan.pools.items() if set(pool.queues) & set(queues))),

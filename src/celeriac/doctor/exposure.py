@@ -48,12 +48,11 @@ def find_exposed_tables(plan: Plan) -> list[PlanError]:
     return [
         PlanError(
             "PLAN-362",
-            f"the PostgreSQL role {role} can read {format_count(len(tables), 'table')} of Celeriac. "
-            "They hold the arguments and results of tasks.",
+            f"the PostgreSQL role {role} can read {format_count(len(tables), 'table')} of Celeriac.",
             at=redacted_url(url),
             fix=f"unless it needs them, run: REVOKE ALL ON {', '.join(tables)} FROM {role};",
             severity="warning",
-        )
+        ).ending_with("They hold the arguments and results of tasks.")
         for (role, tables), url in found.items()
     ]
 

@@ -189,7 +189,7 @@ class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         reads: The names of the `SystemSnapshot` readings that it uses.
         judge: Yields the findings for a `SystemSnapshot`, and raises `ReadingUnavailable` if a reading is unavailable.
-        about: The title on one line, and then the details for the reference page, whose first sentence is the impact.
+        about: The function's docstring. Its paragraphs are the title, the impact, and details for the reference page.
         needs_plan: Whether the rule is skipped when a broker is observed without a plan.
     """
 
@@ -200,6 +200,12 @@ class DoctorRule(msgspec.Struct, frozen=True, kw_only=True):
     judge: Callable[[Any], Iterator[Finding]]
     about: str = ""
     needs_plan: bool = True
+
+    @property
+    def paragraphs(self) -> list[str]:
+        """The paragraphs of `about`, each on one line. The title and the impact are empty if they are missing."""
+        found = [" ".join(paragraph.split()) for paragraph in self.about.split("\n\n")]
+        return found + [""] * (2 - len(found))
 
 
 def rule(

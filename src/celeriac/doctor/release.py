@@ -507,7 +507,7 @@ class _ReleaseCheck:
         except UnreadableTaskCall as error:
             if self._is_ignored(name):
                 return
-            reason, cause = str(error).partition(" (")[0].rstrip("."), error.__cause__
+            reason, cause = error.reason.rstrip("."), error.__cause__
             if isinstance(cause, SecurityError) and not isinstance(cause, MessageRefused):
                 self._skipped[f"the arguments of {{}} named {name}: {reason}"] += 1
             else:

@@ -26,7 +26,8 @@ _TOKEN = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|[()\[\]{},]""")
 _ITEM = re.compile(r"'([A-Za-z_]\w{0,63})': (.+)", re.DOTALL)
 _MASKED_STRING = re.compile(r"'…(\d{1,7})'")
 _NUMBER = re.compile(r"-?\d{1,18}(\.\d+)?")
-_TYPES = {"'": "a string", '"': "a string", "[": "a list", "(": "a list", "{": "a dict"}
+_STRING, _SCALAR = "a string", "a scalar"
+_TYPES = {"'": _STRING, '"': _STRING, "[": "a list", "(": "a list", "{": "a dict"}
 
 
 class Trait(NamedTuple):
@@ -140,7 +141,7 @@ def _compare_numbers(name: str, ours: list[str], theirs: list[str], are_earlier:
 def _type_of(text: str) -> str:
     if text in ("", "None"):
         return text or "missing"
-    return "empty" if text in ("''", "[]", "{}") else _TYPES.get(text[0], "a scalar")
+    return "empty" if text in ("''", "[]", "{}") else _TYPES.get(text[0], _SCALAR)
 
 
 def _compare_types(name: str, ours: list[str], theirs: list[str], are_earlier: bool) -> Trait | None:
@@ -158,7 +159,7 @@ def _compare_values(name: str, ours: list[str], theirs: list[str], are_earlier: 
     value = text.strip("'\"")
     if masked := _MASKED_STRING.fullmatch(text):
         value, shown = "", f"a string of {masked[1]} characters"
-    elif "…" in text or _type_of(text) not in ("a string", "a scalar"):
+    elif "…" in text or _type_of(text) not in (_STRING, _SCALAR):
         return None
     else:
         for part in name.split("."):
@@ -204,7 +205,7 @@ def find_shared_tenant(letters: Sequence[Call]) -> Trait | None:
     """Return the tenant argument that dead letters share. Their strings are not masked, so none is quoted."""
     tenants = Counter(item for call in letters for item in call.items() if TENANT_LIKE.search(item[0]))
     for (name, text), count in tenants.most_common():
-        if count >= max(MIN_CALLS, 0.9 * len(letters)) and _type_of(text) == "a string":
+        if count >= max(MIN_CALLS, 0.9 * len(letters)) and _type_of(text) == _STRING:
             evidence = f"{count} of its last {len(letters)} dead letters have the same {name}"
             return Trait("value", f"for one {name}", evidence)
     return None
@@ -217,7 +218,7 @@ def find_retry_trait(retries: Sequence[Call], others: Sequence[Call]) -> Trait |
         retries: The waiting calls that have already failed.
         others: The other waiting calls of their task, some of which will fail too.
     """
-    items = Counter(item for call in retries for item in call.items() if _type_of(item[1]) == "a string")
+    items = Counter(item for call in retries for item in call.items() if _type_of(item[1]) == _STRING)
     shared = [item for item, count in items.items() if count >= max(MIN_CALLS, 0.9 * len(retries))]
     for name, text in sorted(shared, key=lambda item: not TENANT_LIKE.search(item[0])):
         evidence = f"{items[name, text]} of {len(retries)} waiting retries have the same argument {name}"

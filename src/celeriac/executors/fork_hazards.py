@@ -61,31 +61,29 @@ def _hazards() -> Iterator[PlanError]:
     for address, count in Counter(find_shared_connections()).items():
         yield PlanError(
             "PLAN-343",
-            f"the application holds {format_count(count, 'connection')} to {address} when a worker forks. "
-            "Its processes share what they inherit, so a task can receive another task's reply.",
+            f"the application holds {format_count(count, 'connection')} to {address} when a worker forks.",
             at=_BEFORE_FORK,
             fix="close the connection or its session after use, and connect in the task or in worker_process_init",
             severity="warning",
-        )
+        ).ending_with("Its processes share what they inherit, so a task can receive another task's reply.")
     if threads := _describe_native_threads():
         yield PlanError(
             "PLAN-344",
-            f"the application has started {threads} before a worker forks. "
-            "A fork does not copy threads, so a task that uses their library can hang.",
+            f"the application has started {threads} before a worker forks.",
             at=_BEFORE_FORK,
             fix='load the model in worker_process_init or at its first use, or set executor = "threads". '
             "For OpenMP, OMP_NUM_THREADS=1 also works",
             severity="warning",
-        )
+        ).ending_with("A fork does not copy threads, so a task that uses their library can hang.")
     if _is_cuda_initialized():
         yield PlanError(
             "PLAN-345",
-            "the application has initialized CUDA before a worker forks. A forked process cannot use it.",
+            "the application has initialized CUDA before a worker forks.",
             at=_BEFORE_FORK,
             fix="move every CUDA call, including torch.cuda.is_available(), to worker_process_init or to the task, "
             'or set executor = "threads"',
             severity="warning",
-        )
+        ).ending_with("A forked process cannot use it.")
 
 
 def _describe_native_threads() -> str | None:

@@ -295,5 +295,7 @@ def test_incident_has_the_impact_that_makes_it_trouble():
 
 
 def test_every_rule_and_signal_has_an_impact():
-    assert all(rule.about.partition("\n\n")[2] for rule in RULES)
+    for rule in RULES:
+        impact = rule.paragraphs[1]
+        assert impact.endswith(".") and ". " not in impact, f"the impact of {rule.name} is not one sentence"
     assert set(_IMPACTS) == set(get_args(SignalName))

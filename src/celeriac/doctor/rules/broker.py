@@ -39,7 +39,9 @@ _REFUSALS = {
 def check_broker_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is unreachable.
 
-    No task can be sent or fetched. It did not respond within 5 s.
+    No task can be sent or fetched.
+
+    It did not respond within 5 s.
     """
     reason = snapshot.broker.result()
     if reason is not None:
@@ -130,7 +132,9 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis is close to its memory limit.
 
-    At the limit, Redis rejects every send or evicts keys. At least 90% of `maxmemory` is used.
+    At the limit, Redis rejects every send or evicts keys.
+
+    At least 90% of `maxmemory` is used.
     """
     server = snapshot.server.result()
     if server is not None and server.is_nearly_full:
@@ -156,7 +160,9 @@ def check_redis_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis cannot write to its disk.
 
-    By default Redis then rejects every send with MISCONF. Its last snapshot or append failed.
+    By default Redis then rejects every send with MISCONF.
+
+    Its last snapshot or append failed.
     """
     server = snapshot.server.result()
     if server is None or not (server.save_failed or server.append_failed):
@@ -176,7 +182,9 @@ def check_redis_disk_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis refuses writes.
 
-    No task can be sent or fetched. It is a replica, or has fewer replicas than `min-replicas-to-write`.
+    No task can be sent or fetched.
+
+    It is a replica, or has fewer replicas than `min-replicas-to-write`.
     """
     server = snapshot.server.result()
     if server is not None and server.is_read_only:
@@ -195,8 +203,10 @@ def check_redis_accepts_writes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_redis_latency(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Redis is blocked most of the time.
 
-    Every send, fetch and acknowledgement has to wait for it. It is watched for one second, and for seven if it seems
-    blocked. Replies that take 0.5 s count, and so do commands that take 10 ms on average.
+    Every send, fetch and acknowledgement has to wait for it.
+
+    It is watched for one second, and for seven if it seems blocked. Replies that take 0.5 s count, and so do commands
+    that take 10 ms on average.
     """
     if blockage := snapshot.blockage.result():
         share, watched_s, command = blockage
@@ -214,7 +224,9 @@ def check_redis_latency(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """RabbitMQ is blocking publishers because of a memory or disk alarm.
 
-    No task can be sent. This is checked only if the plan specifies the management API in `broker_api`.
+    No task can be sent.
+
+    This is checked only if the plan specifies the management API in `broker_api`.
     """
     for alarm in snapshot.alarms.result():
         is_disk = alarm.kind == "disk"
@@ -233,7 +245,9 @@ def check_rabbitmq_alarms(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A directory that the plan stores files in is nearly full or is not writable.
 
-    Writes to it fail, or soon will. Less than 256 MiB is free, or the current user has no write access.
+    Writes to it fail, or soon will.
+
+    Less than 256 MiB is free, or the current user has no write access.
     """
     for disk in snapshot.disks.result():
         facts: dict[str, Fact] = {"holds": ", ".join(disk.holds), "free_bytes": disk.free_bytes}
@@ -257,8 +271,9 @@ def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_queue_arguments_match_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ queue has other arguments than the plan specifies.
 
-    The queue keeps the type, length limit and priorities that it was created with. `celeriac rebuild` recreates
-    it. Tasks are still sent to it and consumed from it.
+    The queue keeps the type, length limit and priorities that it was created with.
+
+    `celeriac rebuild` recreates it. Tasks are still sent to it and consumed from it.
     """
     for queue, difference in snapshot.differing.result().items():
         yield Finding(
@@ -273,7 +288,9 @@ def check_queue_arguments_match_plan(snapshot: SystemSnapshot) -> Iterator[Findi
 def check_cluster_replicas(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A master of the Redis Cluster has no working replica.
 
-    If that master fails, its queues are unavailable until it returns. This is common after a failover.
+    If that master fails, its queues are unavailable until it returns.
+
+    This is common after a failover.
     """
     nodes = snapshot.cluster.result()
     replicated = {node.master_id for node in nodes if not node.has_failed}
@@ -291,8 +308,9 @@ def check_cluster_replicas(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A node of the Redis Cluster has failed.
 
-    The keys of its hash slots are unavailable. It is trouble while it owns any, and advice for a replica or a replaced
-    node.
+    The keys of its hash slots are unavailable.
+
+    It is trouble while it owns any, and advice for a replica or a replaced node.
     """
     for node in snapshot.cluster.result():
         if node.has_failed:
@@ -310,9 +328,10 @@ def check_cluster_nodes_up(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy deletes queues that hold tasks.
 
-    A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period. Workers
-    return scheduled tasks to their own queues before the delay queues can expire. It is trouble if the period is
-    shorter than 20 minutes. This is checked only if the plan specifies the management API in `broker_api`.
+    A queue with an `expires` policy is deleted with its tasks if nothing consumes from it for that period.
+
+    Workers return scheduled tasks to their own queues before the delay queues can expire. It is trouble if the period
+    is shorter than 20 minutes. This is checked only if the plan specifies the management API in `broker_api`.
     """
     for expiry in snapshot.policies.result():
         if expiry.key != "expires":
@@ -333,9 +352,10 @@ def check_queue_expiry_policies(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The RabbitMQ user lacks permissions for the delay queues.
 
-    Workers then hold scheduled tasks in memory, where they can fill the prefetch limit and stall the worker. If only
-    `celery_delayed_for_QUEUE` is refused, one full queue can block the scheduled tasks of the others. The check makes
-    requests that change nothing, and RabbitMQ logs some of them as `precondition_failed`.
+    Workers then hold scheduled tasks in memory, where they can fill the prefetch limit and stall the worker.
+
+    If only `celery_delayed_for_QUEUE` is refused, one full queue can block the scheduled tasks of the others. The
+    check makes requests that change nothing, and RabbitMQ logs some of them as `precondition_failed`.
     """
     if names := snapshot.permissions.result():
         yield Finding(
@@ -349,9 +369,11 @@ def check_delay_queue_permissions(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_policies_keep_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A RabbitMQ policy or operator policy discards tasks or dead letters.
 
-    Tasks can be lost or delayed. The check covers the plan's queues, the delay queues and the dead-letter queue, even
-    before they exist. It is advice if the policy only slows tasks down. This is checked only if the plan specifies the
-    management API in `broker_api`.
+    Tasks can be lost or delayed.
+
+    The check covers the plan's queues, the delay queues and the dead-letter queue, even before they exist. It is
+    advice if the policy only slows tasks down. This is checked only if the plan specifies the management API in
+    `broker_api`.
     """
     for harm in snapshot.policies.result():
         if harm.key != "expires":

@@ -34,11 +34,11 @@ _INTERRUPTIONS = ("drop", "wait", "capacity", "slots")
 def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task behaves differently from the last three hours.
 
-    Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s. The finding
-    names the workers, the release or the arguments in which the change is concentrated. Longer waits are traced to
-    fewer workers or slots, more calls or slower calls. A task that exceeds `[alerts].failures` is reported even if it
-    always has. This needs `[records]`.
-    See [what the detector reports](../how-to/doctor.md#changes).
+    Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s.
+
+    The finding names the workers, the release or the arguments in which the change is concentrated. Longer waits are
+    traced to fewer workers or slots, more calls or slower calls. A task that exceeds `[alerts].failures` is reported
+    even if it always has. This needs `[records]`. See [what the detector reports](../how-to/doctor.md#changes).
     """
     changes, findings, surges = list(_with_live_evidence(snapshot)), [], []
     queues: Sequence[QueueReport] = ()

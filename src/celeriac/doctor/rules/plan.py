@@ -34,8 +34,9 @@ _REFUSED_CALL = re.compile(
 def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has errors or warnings.
 
-    Processes may refuse to start, or behave differently than intended. These are the findings of `celeriac check`, with
-    their own codes. An error is trouble, and a warning is advice.
+    Processes may refuse to start, or behave differently than intended.
+
+    These are the findings of `celeriac check`, with their own codes. An error is trouble, and a warning is advice.
     """
     findings = [_describe_problem(each) for each in snapshot.problems if isinstance(each, PlanError)]
     try:
@@ -55,7 +56,7 @@ def _describe_problem(problem: PlanError, impact: str = "") -> Finding:
     return Finding(
         code=problem.code,
         at=problem.at or "the plan",
-        title=problem.message[:1].upper() + problem.message[1:].partition(". ")[0].rstrip("."),
+        title=problem.summary[:1].upper() + problem.summary[1:],
         impact=impact,
         message=problem.message,
         fix=problem.fix or "correct the plan at this location",
@@ -87,8 +88,9 @@ def check_app_imports(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent that no worker knows.
 
-    Their calls become dead letters. The task was renamed, its module is not among the imports, or a sender is newer
-    than the workers.
+    Their calls become dead letters.
+
+    The task was renamed, its module is not among the imports, or a sender is newer than the workers.
     """
     for count in snapshot.letters.result():
         if count.reason == "unknown-task":
@@ -131,8 +133,10 @@ def _suggest_fix_for_unknown_task(snapshot: SystemSnapshot, name: str) -> str:
 def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks failed because their function does not take their arguments.
 
-    These calls cannot succeed. The signature changed while calls were waiting, or a sender has other code than the
-    workers. `celeriac check --pending` finds this before a deploy.
+    These calls cannot succeed.
+
+    The signature changed while calls were waiting, or a sender has other code than the workers. `celeriac check
+    --pending` finds this before a deploy.
     """
     for group, letter in snapshot.type_errors.result():
         app = snapshot.app.result()
@@ -202,9 +206,11 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
 def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A fast path is inactive, so tasks use Celery's own slower code.
 
-    Tasks use more CPU time, with the same behaviour and guarantees. Each fast path replaces library functions, and is
-    used only with versions of them that it was tested against. `CELERIAC_SLOW_PATHS` also turns paths off. This rule
-    also reports unknown names in that variable, and a minor version of Celery that has not been tested.
+    Tasks use more CPU time, with the same behaviour and guarantees.
+
+    Each fast path replaces library functions, and is used only with versions of them that it was tested against.
+    `CELERIAC_SLOW_PATHS` also turns paths off. This rule also reports unknown names in that variable, and a minor
+    version of Celery that has not been tested.
     """
     if untested := describe_untested_celery():
         yield Finding(at="Celery", title="This Celery is untested", message=untested, fix=UNTESTED_CELERY_FIX)
@@ -233,8 +239,9 @@ def check_fast_paths_active(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_senders_use_plan(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent by a process that does not use the plan.
 
-    The plan's routes, `max_wait` and sending limits do not apply to them. This checks up to 200 queued tasks in each
-    queue of an adopted app on Redis.
+    The plan's routes, `max_wait` and sending limits do not apply to them.
+
+    This checks up to 200 queued tasks in each queue of an adopted app on Redis.
     """
     for queue, tasks in snapshot.unplanned.result().items():
         yield Finding(

@@ -22,9 +22,10 @@ _NEARLY_FULL = 0.9
 def check_postgres_vacuum_blocked(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A long transaction or a replica keeps PostgreSQL from removing finished tasks.
 
-    The broker's tables grow until it ends. This is advice after 30 s or 500 transactions, and trouble after ten
-    minutes or a million transactions. The age of another user's transaction requires the role `pg_read_all_stats`.
-    Autovacuum that is turned off is reported too.
+    The broker's tables grow until it ends.
+
+    This is advice after 30 s or 500 transactions, and trouble after ten minutes or a million transactions. The age of
+    another user's transaction requires the role `pg_read_all_stats`. Autovacuum that is turned off is reported too.
     """
     server = snapshot.postgres.result()
     if server is None:
@@ -101,8 +102,9 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
 def check_postgres_privileges(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The PostgreSQL user lacks a privilege.
 
-    Tasks may not be sent or fetched. It must be able to read and write the tables in the broker's schema, and to create
-    them if they are missing.
+    Tasks may not be sent or fetched.
+
+    It must be able to read and write the tables in the broker's schema, and to create them if they are missing.
     """
     server = snapshot.postgres.result()
     if server is None:
@@ -135,7 +137,9 @@ def _quote_sql_identifier(name: str) -> str:
 def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """PostgreSQL is read-only.
 
-    No task can be sent or fetched. Hosted servers also become read-only when their disk is nearly full.
+    No task can be sent or fetched.
+
+    Hosted servers also become read-only when their disk is nearly full.
     """
     server = snapshot.postgres.result()
     if server is not None and (server.is_standby or server.is_read_only):
@@ -153,9 +157,10 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """PostgreSQL has too few connections.
 
-    Senders and workers may be unable to connect. It is trouble if 90% of the connections are in use. It is advice if
-    the plan, with every pool at its maximum size, needs more than other clients leave free. Behind a pooler, only the
-    first is checked.
+    Senders and workers may be unable to connect.
+
+    It is trouble if 90% of the connections are in use. It is advice if the plan, with every pool at its maximum size,
+    needs more than other clients leave free. Behind a pooler, only the first is checked.
     """
     server = snapshot.postgres.result()
     if server is None:
@@ -186,7 +191,9 @@ def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_postgres_pooler(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The broker is behind a connection pooler such as PgBouncer.
 
-    Poolers are supported, but LISTEN works only in session mode. Otherwise, idle workers and `get()` poll.
+    Poolers are supported, but LISTEN works only in session mode.
+
+    Otherwise, idle workers and `get()` poll.
     """
     server = snapshot.postgres.result()
     if server is not None and server.is_pooled:

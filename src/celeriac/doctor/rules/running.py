@@ -46,13 +46,14 @@ def _format_run_time(seconds: float) -> str:
 def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task has been running for far longer than usual.
 
-    The call holds its slot, and may never finish. It has run for at least 30 s, and for twice as long as its slowest
-    successful run of the last week, not counting rare outliers. That needs `[records]` and three successful runs.
-    Otherwise, the finding is advice after 15 minutes. A resumable task is reported only after at least 15 minutes
-    without a checkpoint. If a task has `stall_after`, the rule task-stalled applies instead. For a task that calls
-    `update_state`, the time counts from its last report. A single call that is within its declared `time_limit` is
-    advice. So is the first hour if fewer than 20 runs are known, and up to ten times the slowest run if the runs vary
-    widely.
+    The call holds its slot, and may never finish.
+
+    It has run for at least 30 s, and for twice as long as its slowest successful run of the last week, not counting
+    rare outliers. That needs `[records]` and three successful runs. Otherwise, the finding is advice after 15
+    minutes. A resumable task is reported only after at least 15 minutes without a checkpoint. If a task has
+    `stall_after`, the rule task-stalled applies instead. For a task that calls `update_state`, the time counts from
+    its last report. A single call that is within its declared `time_limit` is advice. So is the first hour if fewer
+    than 20 runs are known, and up to ten times the slowest run if the runs vary widely.
     """
     for calls in _group_by_task(stuck for stuck in snapshot.stuck.result() if stuck.stall_after is None):
         stuck, usual = calls[0], calls[0].usual
@@ -85,8 +86,9 @@ def check_stuck_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_stalled_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A running task has reached no checkpoint for longer than its `stall_after`.
 
-    The call holds its slot without making progress. The time counts from its last checkpoint, or from the start of its
-    current run. Sleeping and waiting do not count.
+    The call holds its slot without making progress.
+
+    The time counts from its last checkpoint, or from the start of its current run. Sleeping and waiting do not count.
     """
     for calls in _group_by_task(snapshot.stuck.result()):
         stuck = calls[0]
@@ -176,10 +178,11 @@ def _stuck_task_finding(
 def check_memory_growth(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker's memory keeps growing.
 
-    The worker may run out of memory and be killed. One of its processes has grown by at least 100 MiB, in many steps
-    and without levelling off. A cache that fills once and a task that needs much memory while it runs are not reported.
-    With `[records]` and a process-based executor, the finding names the task that leaves the memory behind. It is
-    advice if `max_memory_per_child` is set.
+    The worker may run out of memory and be killed.
+
+    One of its processes has grown by at least 100 MiB, in many steps and without levelling off. A cache that fills
+    once and a task that needs much memory while it runs are not reported. With `[records]` and a process-based
+    executor, the finding names the task that leaves the memory behind. It is advice if `max_memory_per_child` is set.
     """
     for worker, vitals in snapshot.workers.result().vitals.items():
         growth = vitals.leak or vitals.growth
@@ -251,8 +254,10 @@ def _suggest_containment(plan: Plan, worker: str, vitals: Vitals) -> str:
 def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task started again in the last hour because an attempt was interrupted.
 
-    Some or all of its work may have been done twice. Its process died, its worker lost the lease on the message, or a
-    deploy did not wait for it. Retries and replays are not reported. This needs `[records]`.
+    Some or all of its work may have been done twice.
+
+    Its process died, its worker lost the lease on the message, or a deploy did not wait for it. Retries and replays
+    are not reported. This needs `[records]`.
     """
     groups: defaultdict[tuple[str, RepeatKind], list[tuple[RunRecord, Repeat]]] = defaultdict(list)
     for record, repeat in snapshot.repeats.result():

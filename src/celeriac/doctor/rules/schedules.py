@@ -34,8 +34,10 @@ from celeriac.units import format_elapsed_seconds, format_local_time
 def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has schedules and running processes, but no beat is leading.
 
-    No scheduled task is sent. Apps with their own `beat_scheduler` are not checked, and Celery's built-in
-    `celery.backend_cleanup` does not count as a schedule. Until an occurrence is due, the notifier waits five minutes.
+    No scheduled task is sent.
+
+    Apps with their own `beat_scheduler` are not checked, and Celery's built-in `celery.backend_cleanup` does not
+    count as a schedule. Until an occurrence is due, the notifier waits five minutes.
     """
     known = snapshot.schedules.result()
     paused = {schedule.name for schedule in known if schedule.state == "paused"}
@@ -107,8 +109,10 @@ def _has_beat_just_started(snapshot: SystemSnapshot) -> bool:
 def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Two beats are sending independently, so scheduled tasks are duplicated.
 
-    Each occurrence can run twice. Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`,
-    `celery worker -B`) does not take part in that election. Only this host's beats are checked.
+    Each occurrence can run twice.
+
+    Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`, `celery worker -B`) does not
+    take part in that election. Only this host's beats are checked.
     """
     independent_beats = [
         beat
@@ -136,8 +140,9 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is overdue, although a beat is leading.
 
-    Its task is not being sent. An occurrence has been due for longer than `[beat].deadline`. The beat's log gives the
-    reason.
+    Its task is not being sent.
+
+    An occurrence has been due for longer than `[beat].deadline`. The beat's log gives the reason.
     """
     leader = snapshot.coordination.result()
     deadline_s = snapshot.plan.beat.deadline.total_seconds()
@@ -165,7 +170,9 @@ def check_overdue_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule is invalid, so it is never sent.
 
-    Its task does not run. Its cron expression, time zone or location is wrong, as `celeriac schedule list` shows.
+    Its task does not run.
+
+    Its cron expression, time zone or location is wrong, as `celeriac schedule list` shows.
     """
     for schedule in _declared_and_stored(snapshot):
         if schedule.fault:
@@ -185,8 +192,10 @@ def check_invalid_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A schedule keeps being skipped, because its last run has not finished.
 
-    Its task is running less often than planned. With `overlap = "skip"` or `"queue"`, one run has held up at least
-    three occurrences and is more than 30 s old. It is advice if the task has often taken this long.
+    Its task is running less often than planned.
+
+    With `overlap = "skip"` or `"queue"`, one run has held up at least three occurrences and is more than 30 s old. It
+    is advice if the task has often taken this long.
     """
     for schedule, run, is_usual in snapshot.overlaps.result():
         task_id = schedule.running or ""

@@ -49,7 +49,9 @@ def _find_outage(
 def check_result_backend_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The result backend is unavailable.
 
-    Results cannot be stored or read. The backend is not checked if the app cannot be imported.
+    Results cannot be stored or read.
+
+    The backend is not checked if the app cannot be imported.
     """
     yield from _find_outage(snapshot, "results", snapshot.results)
 
@@ -86,7 +88,9 @@ def check_other_stores_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A server's clock differs from this host's by more than one second.
 
-    Delays, expiry and ages compare the clocks of several machines. Leases do not.
+    Delays, expiry and ages compare the clocks of several machines.
+
+    Leases do not.
     """
     skews = {skew.at: (skew.ahead_s, skew.unsure_s) for skew in snapshot.clocks.result()}
     server = snapshot.server.result()
@@ -107,8 +111,9 @@ def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_worker_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The clock of a worker's host differs from this host's by more than one second.
 
-    Recorded times and the ages of tasks are then wrong, and so is any time that a task computes itself. Workers are
-    asked by remote control, so this is not checked on SQS.
+    Recorded times and the ages of tasks are then wrong, and so is any time that a task computes itself.
+
+    Workers are asked by remote control, so this is not checked on SQS.
     """
     clocks = snapshot.workers.result().clocks
     by_host: dict[str, list[str]] = {}

@@ -45,8 +45,9 @@ _LIMITS: tuple[BlockedReason, ...] = ("concurrency", "rate")
 def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting to be replayed or discarded.
 
-    Their work is not done until they are replayed. A queue has more of them than `[alerts].letters`. Dead letters of
-    unknown tasks are reported by task-unknown.
+    Their work is not done until they are replayed.
+
+    A queue has more of them than `[alerts].letters`. Dead letters of unknown tasks are reported by task-unknown.
     """
     by_queue: dict[str, list[LetterCount]] = {}
     for count in snapshot.letters.result():
@@ -79,8 +80,9 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_failures_without_dead_letter(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Calls failed in the last hour, and left no dead letter.
 
-    Their work is not done, and they cannot be replayed. Stock Celery workers keep no dead letters. This needs
-    `[records]`.
+    Their work is not done, and they cannot be replayed.
+
+    Stock Celery workers keep no dead letters. This needs `[records]`.
     """
     for task, count in snapshot.failures.result().most_common():
         yield Finding(
@@ -100,7 +102,9 @@ def check_failures_without_dead_letter(snapshot: SystemSnapshot) -> Iterator[Fin
 def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Dead letters are waiting in their queue, and no recorder is running.
 
-    They are safe there, but the metrics do not count them until they are recorded. `celeriac dead` records them too.
+    They are safe there, but the metrics do not count them until they are recorded.
+
+    `celeriac dead` records them too.
     """
     for queue in snapshot.queues.result():
         if queue.name == snapshot.plan.letters.queue and queue.ready and queue.consumers == 0:
@@ -121,8 +125,10 @@ def check_unrecorded_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord is waiting for header tasks that were lost.
 
-    Its body cannot run. The tasks have been in no queue and with no worker for longer than `[letters].lost_after`. A
-    recorder ends such chords.
+    Its body cannot run.
+
+    The tasks have been in no queue and with no worker for longer than `[letters].lost_after`. A recorder ends such
+    chords.
     """
     for chord in snapshot.lost_chords.result():
         yield Finding(
@@ -169,8 +175,9 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in this host's spool.
 
-    They cannot run until they are sent. They were stored while the broker was unavailable, and are either more than 10
-    s old or quarantined.
+    They cannot run until they are sent.
+
+    They were stored while the broker was unavailable, and are either more than 10 s old or quarantined.
     """
     spool = snapshot.spool.result()
     if spool is None:
@@ -209,8 +216,9 @@ def check_spool_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in the outbox.
 
-    They cannot run until they are sent. They were committed more than 10 s ago or are quarantined, or the outbox cannot
-    be read.
+    They cannot run until they are sent.
+
+    They were committed more than 10 s ago or are quarantined, or the outbox cannot be read.
     """
     try:
         outbox = snapshot.outbox.result()
@@ -258,10 +266,12 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A concurrency or rate limit has a backlog, which more workers would not reduce.
 
-    Its tasks are starting late. It is reported when the oldest blocked task is older than its queue's `max_wait`, or
-    else than one minute. It is trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`.
-    A rate delays tasks by design. This rule also reports the tasks that are waiting for a deploy, and as trouble the
-    calls of an `ordered` key that are waiting for a dead letter.
+    Its tasks are starting late.
+
+    It is reported when the oldest blocked task is older than its queue's `max_wait`, or else than one minute. It is
+    trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`. A rate delays tasks by
+    design. This rule also reports the tasks that are waiting for a deploy, and as trouble the calls of an `ordered`
+    key that are waiting for a dead letter.
     """
     blocked, oldest_s = snapshot.blocked.result(), snapshot.plan.alerts.oldest_age.total_seconds()
     for name in blocked.queues:
@@ -359,8 +369,10 @@ def _most_blocked_task(snapshot: SystemSnapshot, queue: str, reason: BlockedReas
 def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks are waiting in one of the plan's brokers that is not in use.
 
-    They cannot run until they are moved. Workers move tasks to a more preferred broker within seconds, unless that
-    would split a chord. A broker that cannot be checked is reported as advice.
+    They cannot run until they are moved.
+
+    Workers move tasks to a more preferred broker within seconds, unless that would split a chord. A broker that
+    cannot be checked is reported as advice.
     """
     plan = snapshot.plan
     if not plan.brokers:
@@ -389,7 +401,9 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
 def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A chord's body cannot run, because a header task is a dead letter.
 
-    The body runs if the dead letter is replayed and succeeds. Chords with the same body are reported together.
+    The body runs if the dead letter is replayed and succeeds.
+
+    Chords with the same body are reported together.
     """
     by_body: dict[str, list[ChordWithDeadParts]] = {}
     for chord in snapshot.dead_parts.result():
@@ -427,10 +441,11 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """One tenant or one task fills a queue, and the others wait behind it.
 
-    The other tasks are starting late. At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or
-    a name. It is trouble if the queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ
-    and SQS are not checked. If the tasks share only their name and task-changed finds the cause of the backlog, its fix
-    replaces this one's.
+    The other tasks are starting late.
+
+    At least 70% of the first 10,000 waiting tasks share a key, an argument, a tag or a name. It is trouble if the
+    queue is late. In a queue without `max_wait`, it is advice after one minute. RabbitMQ and SQS are not checked. If
+    the tasks share only their name and task-changed finds the cause of the backlog, its fix replaces this one's.
     """
     for flood in snapshot.floods.result():
         queue = flood.queue
@@ -492,8 +507,10 @@ class _PausedCalls(NamedTuple):
 def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A pause has been holding tasks for more than a minute.
 
-    They do not start until it ends. It is trouble if the pause has no end, and has held them for longer than their
-    queue's `max_wait`, or else than 15 minutes.
+    They do not start until it ends.
+
+    It is trouble if the pause has no end, and has held them for longer than their queue's `max_wait`, or else than 15
+    minutes.
     """
     for target, pause in snapshot.pauses.result().items():
         if (held := _find_paused_calls(snapshot, target)) is None:

@@ -49,8 +49,10 @@ _LOSSES = ("results.refused", "task.outcome_unstored", "letter.untold", "stream.
 def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """No process of the plan is running.
 
-    No task is run. There is no `celeriac up` in this directory, no consumer at the broker and no leading beat. It is
-    trouble once an occurrence of a schedule has been due for longer than `[beat].deadline`.
+    No task is run.
+
+    There is no `celeriac up` in this directory, no consumer at the broker and no leading beat. It is trouble once an
+    occurrence of a schedule has been due for longer than `[beat].deadline`.
     """
     if snapshot.is_any_process_running() or snapshot.coordination.result() is not None:
         return
@@ -75,9 +77,11 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_backlog_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has pending tasks and no worker.
 
-    None of its tasks can start. It is trouble if some are ready or due, which is what autoscaling counts. It is advice
-    for 30 s if a worker for the queue is starting on this host. A pool that scales to zero has its queue's `max_wait`,
-    or else five minutes, to start one. Stock Celery workers on Redis are seen only if they answer remote control.
+    None of its tasks can start.
+
+    It is trouble if some are ready or due, which is what autoscaling counts. It is advice for 30 s if a worker for
+    the queue is starting on this host. A pool that scales to zero has its queue's `max_wait`, or else five minutes,
+    to start one. Stock Celery workers on Redis are seen only if they answer remote control.
     """
     for queue in snapshot.queues.result():
         pools = pools_consuming_queue(snapshot.plan, queue.name)
@@ -143,9 +147,11 @@ def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
 def check_queue_max_wait(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A task has been due for longer than its queue's `max_wait`, or else than `[alerts].oldest_age`.
 
-    Its tasks are starting late. The queue has workers, but they are too few, too slow, or busy with another queue.
-    `[alerts].saturated` also limits the wait, if the plan sets it. Otherwise, a queue without `max_wait` is reported
-    after 15 minutes. That is trouble if its workers have started no task for as long, and advice during a batch.
+    Its tasks are starting late.
+
+    The queue has workers, but they are too few, too slow, or busy with another queue. `[alerts].saturated` also
+    limits the wait, if the plan sets it. Otherwise, a queue without `max_wait` is reported after 15 minutes. That is
+    trouble if its workers have started no task for as long, and advice during a batch.
     """
     for queue in snapshot.queues.result():
         if not queue.runnable or queue.consumers == 0:
@@ -231,7 +237,9 @@ def _with_blocker(late: Finding, blocker: Blocker) -> Finding:
 def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """An empty queue has no worker, although other processes of the plan are running.
 
-    A task that is sent to it would not start. Queues of pools that may have zero `replicas` are not reported.
+    A task that is sent to it would not start.
+
+    Queues of pools that may have zero `replicas` are not reported.
     """
     plan = snapshot.plan
     if not snapshot.is_any_process_running():
@@ -256,7 +264,9 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
 def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is alive but unresponsive.
 
-    Its tasks wait until its lease expires. Its heartbeat file is more than 10 s old, or a signal has stopped it.
+    Its tasks wait until its lease expires.
+
+    Its heartbeat file is more than 10 s old, or a signal has stopped it.
     """
     for worker in snapshot.pulses.result():
         problem = heartbeats.liveness_problem(worker)
@@ -282,8 +292,9 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker that has died or lost its lease is still holding tasks.
 
-    They stay reserved until a live worker requeues them, which takes seconds. It is advice if another worker consumes
-    the same queues, as in a rolling restart.
+    They stay reserved until a live worker requeues them, which takes seconds.
+
+    It is advice if another worker consumes the same queues, as in a rolling restart.
     """
     alive = snapshot.live_consumers()
     for consumer in snapshot.dead_holders.result():
@@ -315,7 +326,9 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
 def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A process of `celeriac up` keeps exiting.
 
-    Its work is not being done. It is waiting for another restart, or `up` has stopped restarting it.
+    Its work is not being done.
+
+    It is waiting for another restart, or `up` has stopped restarting it.
     """
     up = snapshot.up.result()
     for process in up.processes if up else ():
@@ -343,9 +356,10 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A worker on this host is close to a memory limit of the plan.
 
-    A process may soon be replaced or killed. A pool process is using 90% of `max_memory_per_child`, above which it is
-    replaced after its task. Or the worker is using 90% of `resources.memory`, above which it is killed. Shared pages
-    are counted once.
+    A process may soon be replaced or killed.
+
+    A pool process is using 90% of `max_memory_per_child`, above which it is replaced after its task. Or the worker is
+    using 90% of `resources.memory`, above which it is killed. Shared pages are counted once.
     """
     for usage in snapshot.memory.result():
         pool = snapshot.plan.pools.get(pool_of_worker(usage.worker))
@@ -382,6 +396,7 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
     """A running worker does not know a task that is routed to one of its queues.
 
     It was started from older code, so the task waits for another worker or becomes a dead letter ("unknown-task").
+
     Workers have 1.5 s to reply. Pools with their own app are not checked.
     """
     plan = snapshot.plan
@@ -412,8 +427,10 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
 def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A queue has ready tasks and idle workers, but makes no progress.
 
-    None of its tasks is starting. Its oldest task is more than 10 s old, if the broker reports ages. In two samples
-    taken 2 s apart, the same workers were idle and no task left the queue.
+    None of its tasks is starting.
+
+    Its oldest task is more than 10 s old, if the broker reports ages. In two samples taken 2 s apart, the same
+    workers were idle and no task left the queue.
     """
     for stall in snapshot.stalls.result():
         yield Finding(
@@ -439,10 +456,11 @@ def check_stalled_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_recurring_worker_errors(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Workers keep logging an error that is not the failure of a task.
 
-    Tasks may be delayed, or lose part of their output. The error has occurred three times over at least 30 s, and again
-    in the last minute. Examples are a failing hook, a leak of open files and an unreliable store. It is trouble if
-    results, streamed output or dead-letter handlers are lost. Workers are asked by remote control, so this is not
-    checked on SQS.
+    Tasks may be delayed, or lose part of their output.
+
+    The error has occurred three times over at least 30 s, and again in the last minute. Examples are a failing hook,
+    a leak of open files and an unreliable store. It is trouble if results, streamed output or dead-letter handlers
+    are lost. Workers are asked by remote control, so this is not checked on SQS.
     """
     by_event = defaultdict(list)
     for worker, vitals in sorted(snapshot.workers.result().vitals.items()):
