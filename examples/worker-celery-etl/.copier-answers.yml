@@ -1,5 +1,5 @@
 # What this project was generated from; `celeriac new --update` reads it. Edits here are lost.
-_commit: "v0.4.0"
+_commit: "v0.5.0"
 _src_path: "celeriac"
 name: "worker-celery-etl"
 template: "etl"
@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
-  "Dockerfile": c7505ab147cb4b6c9c085a08f2f0dae94c38d06a
+  "Dockerfile": 06eb390d0fa668c30832bae7555dc463363b378d
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": 2a15991ecac2aed6cea63f6ce1abe1368d3d8167
   "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35

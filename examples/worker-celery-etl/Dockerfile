@@ -7,7 +7,7 @@ RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH
 WORKDIR /app
 COPY wheels /tmp/wheels
-RUN pip install '/tmp/wheels/celeriac-0.4.0-py3-none-any.whl[flower,postgres,redis]'
+RUN pip install '/tmp/wheels/celeriac-0.5.0-py3-none-any.whl[flower,postgres,redis]'
 # Install dependencies first, so that this layer is rebuilt only when they change.
 COPY requirements.txt ./requirements.txt
 RUN pip install --requirement requirements.txt

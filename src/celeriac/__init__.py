@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from celeriac.tasks.cancelling import raise_if_cancelled
     from celeriac.tasks.typed.results import TaskResult
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "Batch",
