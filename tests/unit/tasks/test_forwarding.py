@@ -103,7 +103,7 @@ def test_suspension_keeps_the_body(make_shop: MakeShop, security: Security, rece
     def waits(row: Any) -> None:
         shop.ran.append(deepcopy(row))
         row.clear()
-        celeriac.sleep("rest", 0.05)
+        celeriac.sleep("rest", 1)
         shop.ran.append("woke")
 
     shop.task(waits).apply_async((ROW,), **AS_PICKLE)

@@ -73,7 +73,7 @@ def test_foreign_headers_reach_the_next_run(make_shop, ending):
         seen.append((self.request.get("tenant"), dict(self.request.headers)))
         if ending == "suspension":
             self.request.headers.clear()
-            celeriac.sleep("pause", "1ms")
+            celeriac.sleep("pause", "1s")  # A sleep that is over before it has been stored does not suspend.
         elif len(seen) == 1 and ending == "deferral":
             self.request.headers.clear()
             raise NotNow("SHOP-001", "busy", wait=timedelta(milliseconds=1))
