@@ -90,7 +90,7 @@ def _render_readme_figures(run: dict[str, Any]) -> str:
         f"{tables.defaults_table(rounds, shown)}\n\n"
         "† Stock Celery can lose tasks when its worker is killed. "
         f"[Performance]({PERFORMANCE_LINK}) has the method and more systems. "
-        "On RabbitMQ, the advantage in chains disappears when the server's confirmations are slow."
+        "On RabbitMQ, the last row's advantage in chains disappears when confirmations are slow."
     )
 
 
