@@ -114,12 +114,12 @@ class TextResolver:
         self.calls = [node for node in self._parents if isinstance(node, ast.Call)]
 
     def endings(self, call: ast.Call) -> tuple[str, ...]:
-        """Return the sentences that `ending_with` can add to the error that a call creates."""
+        """Return the sentences that `ending` or `ending_with` can add to the error that a call creates."""
         method = self._parents.get(call)
         match method and self._parents.get(method):
             case ast.Call(func=ast.Attribute(attr="ending_with"), args=[sentence]):
                 return self.texts(sentence)
-        return ()
+        return self.texts(_keywords(call).get("ending"))
 
     def texts(self, node: ast.expr | None, depth: int = 0) -> tuple[str, ...]:  # noqa: PLR0912
         """Return the texts that an expression can produce, with placeholders for run-time values."""

@@ -263,15 +263,14 @@ def warn_of_undeclared_imports(plan: Plan) -> list[PlanError]:
     return [
         PlanError(
             "PLAN-270",
-            f"the app imports {item.name}, which the project does not declare. "
-            + (
-                f"The image installs {item.requirement}, the version that is installed here."
-                if item.requirement
-                else "It was not installed from a package index, so the image lacks it."
-            ),
+            f"the app imports {item.name}, which the project does not declare.",
             at=str(plan.folder),
             fix="add it to the dependencies in pyproject.toml or requirements.txt",
             severity="warning",
+        ).ending_with(
+            f"The image installs {item.requirement}, the version that is installed here."
+            if item.requirement
+            else "It was not installed from a package index, so the image lacks it."
         )
         for item in find_unlisted_imports(plan)
         if not item.is_declared

@@ -39,6 +39,8 @@ from celeriac_probe import heartbeats
 _MAX_INCIDENTS, _MAX_CLUES, _MAX_STACKS, _SAMPLE_SIZE = 4, 2, 4, 100
 #: A possible trigger precedes an onset by at most this, or follows it by the uncertainty of the onset.
 _LEAD_S, _ONSET_ERROR_S = 90, 20
+#: A smaller replay is a reaction to an incident, and too little load to cause one.
+_MIN_REPLAYED_CALLS = 5
 #: In the first moments of the records, every task, worker and release is new.
 _WARM_UP_S = 45
 _RECENT_S = 600
@@ -254,7 +256,8 @@ class _Inquiry:
             with closing(RunStore(self._plan.state, self._plan.folder)) as runs:
                 filters = (RunFilter(queue=queue, seen_after=action.at) for queue in self._pool_queues)
                 recent = [each.run for wanted in filters for each in runs.find(wanted, _SAMPLE_SIZE)]
-            return any(run.description.replay_of or run.history[-1].generation for run in recent)
+            replayed = [run for run in recent if run.description.replay_of or run.history[-1].generation]
+            return len(replayed) >= _MIN_REPLAYED_CALLS
         if action.verb == "enqueue":
             return action.about in self._tasks
         ours = {

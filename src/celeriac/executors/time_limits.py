@@ -129,7 +129,7 @@ def unenforced_time_limit_warnings(
         yield PlanError(
             "PLAN-244",
             f"{worker} ignores the {limit} of {listed}, because the {executor.name} executor {reason}.",
-            at=f"the task decorator, the task's base class or the task_{limit} setting",
+            at=f"the plan's [tasks], the task decorator, the task's base class or the task_{limit} setting",
             fix='route these tasks to a pool with executor = "prefork", or call celeriac.raise_if_cancelled() in them',
             severity="warning",
         )

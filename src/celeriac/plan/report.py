@@ -51,12 +51,16 @@ class ProblemReport:
         code: str,
         message: str,
         *,
+        ending: str = "",
         known: Iterable[str] = (),
         fix: str | None = None,
         severity: Severity = "error",
         needs: Iterable[PlanPath] = (),
     ) -> None:
-        """Record a problem, unless `path` or any path in `needs` already has an error."""
+        """Record a problem, unless `path` or any path in `needs` already has an error.
+
+        `ending` follows the message, but is not part of the error's summary.
+        """
         if any(part in self._paths_with_errors for part in (path, *needs)):
             return
         if severity == "error":
@@ -72,6 +76,8 @@ class ProblemReport:
             fix=fix,
             severity=severity,
         )
+        if ending:
+            problem.ending_with(ending)
         self._store_problem(self.places.line_number_for_sorting(path), problem)
 
     def suggest(self, name: str, known: Collection[str], otherwise: str) -> str:

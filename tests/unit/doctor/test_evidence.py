@@ -301,8 +301,9 @@ def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sou
 @pytest.mark.parametrize(
     ("verb", "about", "replayed_in", "is_blamed"),
     [
-        ("replay", "9 letters", "default", True),
-        ("replay", "9 letters", "typo", False),
+        ("replay", "9 letters", ["default"] * 9, True),
+        ("replay", "9 letters", ["typo"] * 9, False),
+        ("replay", "letter 91169c99", ["default"], False),
         ("resume", "queue typo, queue default", None, True),
         ("resume", "queue typo, task other", None, False),
         ("scale", "worker web-1@host", None, True),
@@ -315,9 +316,9 @@ def test_operator_action_is_shown_only_if_it_may_have_reached_the_calls(
     system, verb, about, replayed_in, is_blamed
 ):
     shop, now = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}), time.time()
-    if replayed_in:
-        replayed = Description(True, 1.0, "mail", replayed_in, replay_of="dead")
-        record(shop.plan, replace(run("again", now - 20), description=replayed))
+    for number, queue in enumerate(replayed_in or ()):
+        replayed = Description(True, 1.0, "mail", queue, replay_of=f"dead-{number}")
+        record(shop.plan, replace(run(f"again-{number}", now - 20), description=replayed))
     with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
         log.add_entry(AuditEntry(at=now - 110, who="root", via="cli", verb=verb, about=about, outcome="done"))
     (incident,) = shop.examine("task-changed").incidents

@@ -249,6 +249,16 @@ def test_a_problem_of_the_plan_keeps_its_code_and_a_warning_is_advice(system):
     assert [it.level == "advice" for it in found] == [it.severity == "warning" for it in shop.problems]
 
 
+def test_title_of_a_plan_warning_omits_its_consequences(system):
+    pool = Pool(queues=("default",), time_limit=timedelta(hours=2))
+    shop = system(queues={"default": Queue()}, pools={"main": pool})
+    shop.problems = list(check(shop.plan))
+    (found,) = (it for it in shop.found("plan") if it.code == "PLAN-031")
+    assert found.title.endswith('for a stopping worker of pool "main"')
+    assert "is killed" in found.message
+    assert found.impact == "Processes may behave differently than intended."
+
+
 def test_failed_import_is_reported_and_rules_that_need_the_app_are_skipped(system):
     shop = system(**ONE)
     shop.problems = [

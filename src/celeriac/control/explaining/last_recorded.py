@@ -108,7 +108,7 @@ def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
         f"attempt {repeat.number}": f"started because {repeat.cause}" for repeat in explain_repeats(record)
     }
     if outcome.wait_s is not None:
-        facts["waited"] = f"{outcome.wait_s:.3f}s before its last run"
+        facts["waited"] = f"{outcome.wait_s:.3f}s once its last run was due"
     if outcome.run_s is not None:
         facts["run time"] = f"{outcome.run_s:.3f}s"
     retries = [event.at for event in record.run.history if event.state == "retrying"]

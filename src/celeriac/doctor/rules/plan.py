@@ -53,6 +53,8 @@ def check_plan_is_valid(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 
 def _describe_problem(problem: PlanError, impact: str = "") -> Finding:
+    if not impact and problem.severity == "warning":
+        impact = "Processes may behave differently than intended."
     return Finding(
         code=problem.code,
         at=problem.at or "the plan",
@@ -88,7 +90,7 @@ def check_app_imports(snapshot: SystemSnapshot) -> Iterator[Finding]:
 def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """Tasks were sent that no worker knows.
 
-    Their calls become dead letters.
+    Calls of an unknown task become dead letters.
 
     The task was renamed, its module is not among the imports, or a sender is newer than the workers.
     """

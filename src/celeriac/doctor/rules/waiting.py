@@ -58,6 +58,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
         if total <= snapshot.plan.alerts.letters:
             continue
         largest = max(counts, key=lambda count: count.letters)
+        share = "all" if largest.letters == total else "most"
         command = f"celeriac dead list --queue {shell_quote(queue)}"
         yield Finding(
             at=f"queue {queue}",
@@ -69,7 +70,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
             calls=CallQuery(queue=queue, state="dead"),
             subject=Subject("dead-letters"),
             message=f"{format_waiting_count(total, 'dead letter')} for a decision, "
-            f"most of {largest.task or 'no task'} ({largest.reason})",
+            f"{share} of {largest.task or 'no task'} ({largest.reason})",
             fix=f"look at their errors: {command}; then replay or discard them",
             commands=(command,),
             facts={"letters": total, "last": format_local_time(max(count.last_died_at for count in counts))},
@@ -507,7 +508,7 @@ class _PausedCalls(NamedTuple):
 def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A pause has been holding tasks for more than a minute.
 
-    They do not start until it ends.
+    The paused tasks do not start until the pause ends.
 
     It is trouble if the pause has no end, and has held them for longer than their queue's `max_wait`, or else than 15
     minutes.

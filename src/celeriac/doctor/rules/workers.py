@@ -253,6 +253,7 @@ def check_empty_queue_without_workers(snapshot: SystemSnapshot) -> Iterator[Find
         is_idle = queue.consumers == 0 and not queue.is_unread and queue.paused_at is None
         if queue.is_declared and is_idle and pools and not starting & set(pools):
             yield Finding(
+                title=f'Queue "{queue.name}" is empty, and has no worker',
                 subject=Subject("queue", queue.name),
                 message="no worker consumes from this queue, which is still empty",
                 fix=f"start a worker for it: celeriac worker {shell_quote(pools[0])}",

@@ -136,8 +136,8 @@ def validate_broker_and_store_urls(plan: Plan, report: ProblemReport) -> None:
                 ("queues", name, "type"),
                 "PLAN-187",
                 f'queue "{truncate_text(name)}" is a quorum queue, '
-                "which has ten priority levels only from RabbitMQ 4.3. "
-                "It has two in 4.0 to 4.2, and none before.",
+                "which has ten priority levels only from RabbitMQ 4.3.",
+                ending="It has two in 4.0 to 4.2, and none before.",
                 fix='set type = "classic", or use RabbitMQ 4.3 or later',
                 severity="warning",
                 needs=[("broker",)],

@@ -180,8 +180,9 @@ def _warn_of_short_grace_period(
         "PLAN-031",
         f"a task may run for {format_duration(limit)}, "
         f"but `celeriac up` waits only {format_duration(pool.grace)} "
-        f'for a stopping worker of pool "{truncate_text(name)}". A task that is still running then is killed, and '
-        "is redelivered only with late acks. Rendered deployments wait for twice the time limit.",
+        f'for a stopping worker of pool "{truncate_text(name)}".',
+        ending="A task that is still running then is killed, and is redelivered only with late acks. "
+        "Rendered deployments wait for twice the time limit.",
         fix=f'write grace = "{format_duration(limit)}" for the pool, or make sure that the task is safe to run twice',
         severity="warning",
         needs=[("pools", name, "grace")],

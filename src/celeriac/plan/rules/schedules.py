@@ -50,7 +50,8 @@ def validate_schedules(plan: Plan, report: ProblemReport, task_names: Collection
             ("coordination",),
             "PLAN-096",
             "beat elects its leader through a local SQLite file, so a beat process on another host would "
-            "send every scheduled task a second time. It would not see the stored schedules either.",
+            "send every scheduled task a second time.",
+            ending="It would not see the stored schedules either.",
             fix="set coordination to a shared Redis or PostgreSQL server, unless all processes run on one host",
             severity="warning",
             needs=[("broker",), ("state",)],
