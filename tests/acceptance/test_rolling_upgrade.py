@@ -217,7 +217,8 @@ def test_releases_replace_each_other_with_tasks_in_flight(
         assert site.run("old", "-c", "import celeriac; print(celeriac.__file__)").startswith(
             str(previous_source)
         )
-        site.command(before, "pause", "task:shop.paused")
+        # A rollback follows an upgrade, so the old release has chosen PostgreSQL's schema in either case.
+        site.command("old" if broker == "postgres" else before, "pause", "task:shop.paused")
 
         # A backlog from both releases, and a worker of the first one.
         site.run(before, "-c", SEND, "one")

@@ -137,6 +137,7 @@ class Site:
 
     def run(self, clock: Any) -> None:
         self.start_beat()
+        clock.shift(1)  # DatabaseScheduler misses an edit at the very instant of its own start.
         for _ in range(STEPS):
             event = self.random.random()
             if event < 0.08:
@@ -277,7 +278,7 @@ def edit_row(site: Site) -> str:
     for key, value in fields.items():
         setattr(row, key, value)
     is_retimed = before is not None and (before != row.scheduler or "enabled" in fields)
-    if site.is_stock and is_retimed and row.enabled and has_fixed_times(row.schedule):
+    if site.is_stock and is_retimed and row.enabled and row.last_run_at and has_fixed_times(row.schedule):
         row.last_run_at = ignore_earlier_times(row.last_run_at, now())
     row.save()
     return f"{name}: {change} {fields}"
