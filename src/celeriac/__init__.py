@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import celery
 import kombu
 
+from celeriac._version import __version__ as __version__
 from celeriac.compat import renamed as _renamed
 
 if TYPE_CHECKING:
@@ -64,8 +65,6 @@ if TYPE_CHECKING:
     from celeriac.tasks import HeavyTask, Hooks, LightTask, ReportingTask, Task, result_of
     from celeriac.tasks.cancelling import raise_if_cancelled
     from celeriac.tasks.typed.results import TaskResult
-
-__version__ = "0.5.0"
 
 __all__ = [
     "Batch",

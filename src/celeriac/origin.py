@@ -10,6 +10,8 @@ from urllib.parse import unquote, urlsplit
 
 import msgspec
 
+from celeriac._version import __version__
+
 
 class InstallSource(msgspec.Struct, frozen=True):
     """The source of the installed distribution.
@@ -46,11 +48,11 @@ def read_install_source() -> InstallSource:
     """Return where Celeriac was installed from, such as a package index or a directory."""
     from importlib.metadata import distribution  # noqa: PLC0415 - slow to import and rarely needed
 
-    installed = distribution("celeriac")
-    text = installed.read_text("direct_url.json")
+    # The version in the metadata of an editable install is out of date after `git pull`.
+    text = distribution("celeriac").read_text("direct_url.json")
     if not text:
-        return InstallSource("index", installed.version)
-    return parse_direct_url_json(msgspec.json.decode(text), installed.version)
+        return InstallSource("index", __version__)
+    return parse_direct_url_json(msgspec.json.decode(text), __version__)
 
 
 def install_command(extra: str) -> str:

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from celeriac import __version__
 from celeriac.origin import InstallSource, install_command, parse_direct_url_json, read_install_source
 
 COMMIT = "4b6b721cf0ad3dd71ee0be8ac4cc9ab0e6b7e0aa"
@@ -63,6 +64,11 @@ def test_an_extra_is_added_to_a_folder_as_that_was_installed(monkeypatch):
         found = parse_direct_url_json({"url": "file:///srv/celeriac", "dir_info": said}, "0.1.0")
         monkeypatch.setattr("celeriac.origin.read_install_source", lambda found=found: found)
         assert install_command("redis") == f"pip install {how}'/srv/celeriac[redis]'"
+
+
+def test_the_version_is_that_of_the_code_even_if_the_metadata_is_older(monkeypatch):
+    monkeypatch.setattr("importlib.metadata.Distribution.version", "0.0.1")
+    assert read_install_source().version == __version__
 
 
 def test_an_install_from_an_index_names_the_version():
