@@ -216,7 +216,8 @@ def test_every_old_name_resolves(module_name):
 def test_old_names_import_nothing_in_advance():
     program = """
 import sys, celeriac
-assert {name for name in sys.modules if name.startswith("celeriac.")} == {"celeriac.compat", "celeriac.compat.renamed"}
+loaded = {name for name in sys.modules if name.startswith("celeriac.")}
+assert loaded == {"celeriac._version", "celeriac.compat", "celeriac.compat.renamed"}
 import celeriac.records
 assert "sqlalchemy" not in sys.modules
 from celeriac.records import *

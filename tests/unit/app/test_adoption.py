@@ -41,6 +41,7 @@ print(*sys.modules)
 #: What a sender imports of Celeriac. Every script and web process of an application pays for an addition.
 SENDER_PACKAGES = {
     *(
+        "_version",
         "app",
         "backends",
         "compat",
