@@ -22,6 +22,7 @@ from celeriac.errors import QueueFull
 from celeriac.message.wire import MessageFilter
 from celeriac.plan import Plan
 from celeriac.transports.location import to_kombu_url_and_transport
+from celeriac.transports.postgres.renewal import LeaseRenewer
 from celeriac.transports.redis.scripts import REAP
 from celeriac.transports.registry import driver_of
 from servers.sqs_server import REGION
@@ -630,6 +631,19 @@ def test_consumer_learns_which_messages_it_has_lost(broker: Broker, has_finished
     reader.messages[0].reject(requeue=True)
     reader.drain(2)
     assert not channel.lease_status(reader.messages[1].delivery_tag).is_taken
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_slow_reply_to_the_first_renewal_does_not_extend_the_lease(broker: Broker, monkeypatch) -> None:
+    def renew_slowly(*args: Any) -> bool:
+        is_renewed = renew(*args)
+        time.sleep(0.2)
+        return is_renewed
+
+    renew = LeaseRenewer.renew
+    monkeypatch.setattr(LeaseRenewer, "renew", renew_slowly)
+    reader = Reader(broker.connect(lease=600), acks=False)
+    assert reader.consumer.channel.lease.age_s >= 0.2
 
 
 @leasing_only

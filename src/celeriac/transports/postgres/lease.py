@@ -68,13 +68,14 @@ class Lease(lease.Lease):
         #: The number of each failed fetch's last check, and its claim.
         self._lost_claims: deque[tuple[int, int]] = deque()
         self._renewals = 0
-        self._renewed_at = self._sweep_at = 0.0
+        # Measure from before the request, so that a slow reply cannot extend the lease.
+        self._renewed_at = time.monotonic()
+        self._sweep_at = 0.0
         self.is_failing = self._reports_tasks = False
         self._renewer = LeaseRenewer(transport, self._renewal_database)
         self._register_consumer()
         # Reap now, because a short-lived process would exit before its first renewal.
         self._renewer.renew(self.consumer)
-        self._renewed_at = time.monotonic()
         self.waker = EventLoopWaker()
         self._start(Chore("messages", self._delete_expired, _SWEEP_EVERY_S))
 
