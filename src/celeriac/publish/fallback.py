@@ -152,7 +152,7 @@ class SpoolOrRaiseFallback:
             NotSent: If nothing was confirmed.
             PartlySent: If some messages were confirmed.
         """
-        with self._reporting_progress(sent, left, in_doubt):
+        with self._reporting_progress(sent, left, in_doubt, spooled_batches=len(left)):
             if self._try_to_spool(left, str(error)):
                 self._bypass_until = time.monotonic() + _BYPASS_S
                 return
@@ -181,7 +181,7 @@ class SpoolOrRaiseFallback:
             PartlySent: If it does not spool and earlier messages were confirmed.
         """
         affected = [message for message in left[0] if not queue or message.queue == queue]
-        with self._reporting_progress(sent, left, in_doubt=False):
+        with self._reporting_progress(sent, left, in_doubt=False, spooled_batches=1):
             if all(
                 overflow_actions_by_queue(self._app).get(message.queue) == "spool" for message in affected
             ) and self._try_to_spool([affected], "the queue is full"):
@@ -206,15 +206,22 @@ class SpoolOrRaiseFallback:
 
     @contextmanager
     def _reporting_progress(
-        self, sent: Sequence[TaskMessage], left: Sequence[Sequence[TaskMessage]], in_doubt: bool
+        self,
+        sent: Sequence[TaskMessage],
+        left: Sequence[Sequence[TaskMessage]],
+        in_doubt: bool,
+        spooled_batches: int,
     ) -> Iterator[None]:
         """Correct the error of a full or unusable spool, which does not know what the broker has taken."""
         try:
             yield
         except NotSent as refusal:
+            if sent and not refusal.sent_nothing:
+                written = [message for batch in left[:spooled_batches] for message in batch]
+                batches = [written, *left[spooled_batches:]]
+                raise self._to_not_sent_error(refusal, sent, batches, in_doubt=True) from refusal
             if sent:
-                is_unconfirmed = in_doubt or not refusal.sent_nothing
-                raise self._to_not_sent_error(refusal, sent, left, is_unconfirmed) from refusal
+                raise self._to_not_sent_error(refusal, sent, left, in_doubt) from refusal
             if not in_doubt:
                 raise
             unconfirmed = NotSent(refusal.code, f"{refusal.summary}.", at=refusal.at, fix=refusal.fix)

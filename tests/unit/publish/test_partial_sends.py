@@ -97,6 +97,21 @@ def test_a_full_spool_does_not_hide_the_tasks_that_a_full_queue_took(make_shop: 
     assert (shop.take_queued(), drain(shop), shop.take_queued()) == (["u", "v"], 2, ["w", "x"])
 
 
+def test_every_task_of_an_unconfirmed_write_to_the_spool_is_in_doubt(make_shop: MakeShop) -> None:
+    shop = make_shop(sending=Sending(spool=Spool()))
+    unconfirmed = NotSent("SEND-004", "the spool cannot be used: disk I/O error.")
+    unconfirmed.sent_nothing = False
+    with (
+        broker_failing(spared=[0]),
+        failing(spool.Spool, "store_messages", unconfirmed, loses_reply=True),
+        pytest.raises(PartlySent) as raised,
+    ):
+        send_many(large_calls(shop))
+    assert accounts(raised.value) == (IDS[:2], IDS[2:], ())
+    drain(shop)
+    assert tuple(shop.work()) == IDS
+
+
 def test_a_send_that_does_not_fit_into_the_spool_leaves_nothing_in_it(make_shop: MakeShop) -> None:
     shop = make_shop(sending=SMALL_SPOOL)
     with broker_failing(), pytest.raises(NotSent, match="Nothing was sent") as raised:
