@@ -41,6 +41,7 @@ import psycopg
 from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
 from celeriac.stores.postgres_listener import NotificationChannel
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
+from celeriac.stores.postgres_schema import find_marker
 
 _LIMITS = PoolLimits(
     "results", max_connections=8, connect_timeout_s=5.0, reply_timeout_s=10.0, is_parallel=True
@@ -245,7 +246,8 @@ class PostgresDatabase:
         self._is_in_use = True
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
             if not self._has_tables:
-                _ensure_tables(session, self._locate_tables(session))
+                url = self._locate_tables(session)
+                _ensure_tables(session, url, find_marker(self._url, "store", url.schema))
                 self._has_tables = True
             session.use_schema(self._schema)
             yield session
@@ -357,7 +359,7 @@ def _split_into_batches_of_distinct_tasks(
     return rounds
 
 
-def _ensure_tables(session: AutocommitConnection, url: PostgresUrl) -> None:
+def _ensure_tables(session: AutocommitConnection, url: PostgresUrl, marker: str | None) -> None:
     """Create the tables, unless they exist.
 
     Raises:
@@ -365,7 +367,7 @@ def _ensure_tables(session: AutocommitConnection, url: PostgresUrl) -> None:
     """
     version = read_format_version(session, url, _FORMAT_TABLE)
     if version is None:
-        version = create_tables(session, url, _FORMAT_TABLE, schema_sql(url), _SCHEMA_LOCK)
+        version = create_tables(session, url, _FORMAT_TABLE, schema_sql(url), _SCHEMA_LOCK, marker)
     if version > VERSION:
         raise ResultsError(
             "RESULT-032",

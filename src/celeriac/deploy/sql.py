@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from sqlalchemy import MetaData, Table, make_url
 from sqlalchemy.schema import CreateIndex, CreateTable
@@ -18,6 +18,8 @@ from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_tabl
 from celeriac.records import schema as records
 from celeriac.records.letter_totals import installation_statements
 from celeriac.records.tables import TABLES as RECORDS_TABLES
+from celeriac.stores.postgres import owner_of
+from celeriac.stores.postgres_schema import marker_sql
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
@@ -86,7 +88,15 @@ def _render_sql_file_for_database(plan: Plan, stores: dict[str, PostgresUrl]) ->
         f"-- {store}\n\n{_create_tables_sql_for_store(plan, store, url).strip()}"
         for store, url in stores.items()
     ]
+    if markers := _list_marker_statements(plan, stores):
+        sections.append("\n\n".join(["-- Record that the stores are in this schema.", *markers]))
     return "\n\n".join(["\n".join(head), *sections]) + "\n"
+
+
+def _list_marker_statements(plan: Plan, names: Container[str]) -> list[str]:
+    stores = [store for store in main_stores_of(plan) if store.name in names and store.name != "broker"]
+    implicit = [it for it in stores if is_postgres_url(it.url) and parse_url(it.url).schema is None]
+    return [marker_sql(owner) for owner in dict.fromkeys(owner_of(store.name) for store in implicit)]
 
 
 def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> str:

@@ -24,9 +24,9 @@ from celeriac.control.storage import outbox, probing, spool
 from celeriac.control.storage.probing import CONNECT_TIMEOUT_S, first_line_of_error
 from celeriac.coordination import open_document_reader, tables_exist
 from celeriac.doctor import changes, floods, host, servers, stalls, stuck, workers
-from celeriac.doctor.exposure import find_exposed_tables
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
+from celeriac.doctor.postgres_tables import find_exposed_tables, find_split_stores
 from celeriac.errors import CeleriacError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
@@ -220,6 +220,7 @@ class SystemSnapshot:
             "former_stores", lambda: StoreLocations(plan).find_former_stores()
         )
         self.exposed_tables = self._reading("exposed_tables", lambda: find_exposed_tables(plan))
+        self.split_stores = self._reading("split_stores", lambda: find_split_stores(plan))
         self.declared = self._reading("declared", lambda: read_enabled_schedules(load()))
         self.schedules = self._reading("schedules", self._read_schedules)
         self.breakers = self._reading("breakers", self._read_breaker_reports)

@@ -1,12 +1,12 @@
-"""What Celeriac's stores on PostgreSQL share: their schema, the errors that they retry, and when pools grow."""
+"""What the stores on PostgreSQL share: their connection parameters, the errors that they retry, and when pools grow."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Literal
+from typing import Literal
 
 #: Whose tables a connection uses: those of the records, those of another store, or the application's own.
 TableOwner = Literal["records", "store", "application"]
+_OWNERS: dict[str, TableOwner] = {"state": "records", "outbox": "application"}
 
 #: libpq parameters that the URL can override. The kernel closes a connection whose peer is silent for 15 s.
 LIBPQ_DEFAULTS = {
@@ -21,14 +21,17 @@ READ_ONLY_STATE = "25006"
 #: The SQLSTATE prefixes of transient failures: lost connections, deadlocks, exhausted resources, lock conflicts,
 #: operator intervention, system errors and idle-transaction timeouts.
 TRANSIENT_STATES = ("08", "40", "53", "55006", "55P03", "57", "58", "25P03", READ_ONLY_STATE)
-#: The advisory lock that is held while a schema is created ("CelS" in ASCII).
-_SCHEMA_LOCK = 0x43656C53
 #: A failed connection attempt has no SQLSTATE, so this is recognized by the text of PostgreSQL or PgBouncer.
 _EXHAUSTED = ("too many clients", "too many connections", "connection slots", "no more connections")
 #: How long a thread waits for a busy connection before it opens another: alone, and in a crowd of this size.
 GROW_AFTER_S, CROWD_GROW_AFTER_S, _CROWD = 0.25, 0.02, 4
 #: The same where connections are scarce. A slow server must not make every process open another one.
 FRUGAL_GROW_AFTER_S = 2.0
+
+
+def owner_of(store: str) -> TableOwner:
+    """Return the owner of the tables of one of the plan's stores."""
+    return _OWNERS.get(store, "store")
 
 
 def is_out_of_connections(error: Exception) -> bool:
@@ -43,19 +46,3 @@ def should_open_connection(waited_s: float, waiting_threads: int, patience_s: fl
     The few background threads of a process take turns on one connection, unless a statement is slow.
     """
     return waited_s >= (CROWD_GROW_AFTER_S if waiting_threads >= _CROWD else max(GROW_AFTER_S, patience_s))
-
-
-def create_schema(execute: Callable[[str], Any], schema: str | None) -> None:
-    """Create a schema in the caller's transaction, unless it exists or is None.
-
-    Args:
-        execute: Runs a statement and returns its cursor.
-        schema: A name that `celeriac.plan.postgres.parse_url` has validated.
-    """
-    # CREATE SCHEMA IF NOT EXISTS needs the CREATE privilege even if the schema exists, and fails in a race.
-    query = f"SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = '{schema}'"  # noqa: S608
-    if schema is None or execute(query).fetchone():
-        return
-    execute(f"SELECT pg_advisory_xact_lock({_SCHEMA_LOCK})")
-    if not execute(query).fetchone():
-        execute(f'CREATE SCHEMA "{schema}"')

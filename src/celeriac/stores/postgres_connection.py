@@ -20,7 +20,8 @@ from psycopg.waiting import Ready
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.credentials import load_credential_provider
-from celeriac.stores.postgres import LIBPQ_DEFAULTS, create_schema, is_out_of_connections
+from celeriac.stores.postgres import LIBPQ_DEFAULTS, is_out_of_connections
+from celeriac.stores.postgres_schema import create_schema
 from celeriac.stores.postgres_text import TextEscaper, escaper_for_encoding
 from celeriac.system import silence
 from celeriac.system.deadlines import size_allowance_s, time_left_s
@@ -391,14 +392,19 @@ def read_format_version(session: AutocommitConnection, url: PostgresUrl, format_
 
 
 def create_tables(
-    session: AutocommitConnection, url: PostgresUrl, format_table: str, script: str, lock: int
+    session: AutocommitConnection,
+    url: PostgresUrl,
+    format_table: str,
+    script: str,
+    lock: int,
+    marker: str | None = None,
 ) -> int:
     """Run the script that creates a store's tables, unless another process was first. Return their version."""
     session.timeout_s = max(session.timeout_s, _CREATION_TIMEOUT_S)
     # The schema has its own lock. Holding both at once could deadlock with a process of an earlier release.
     with session.begin():
         session.execute("SET LOCAL lock_timeout = '60s'")
-        create_schema(session.execute, url.schema)
+        create_schema(session.execute, url.schema, marker)
     with session.begin():
         session.execute("SET LOCAL lock_timeout = '60s'")
         session.execute(f"SELECT pg_advisory_xact_lock({lock})")

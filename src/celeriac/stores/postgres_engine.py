@@ -15,6 +15,7 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres import TableOwner
 from celeriac.stores.postgres_connection import AutocommitConnection
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
+from celeriac.stores.postgres_schema import find_marker
 
 #: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
 _SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '15s'"
@@ -28,11 +29,14 @@ class _BorrowedConnection:
 
     session: AutocommitConnection
     schema: str | None
+    marker: str | None
     _loan: ExitStack
     _pid: int
 
-    def __init__(self, session: AutocommitConnection, schema: str | None, loan: ExitStack) -> None:
-        vars(self).update(session=session, schema=schema, _loan=loan, _pid=os.getpid())
+    def __init__(
+        self, session: AutocommitConnection, schema: str | None, marker: str | None, loan: ExitStack
+    ) -> None:
+        vars(self).update(session=session, schema=schema, marker=marker, _loan=loan, _pid=os.getpid())
         loan.callback(_restore_settings, session, session.prepare_threshold)
         # A cached plan could date from an empty table.
         session.autocommit, session.prepare_threshold = False, None
@@ -78,7 +82,7 @@ def create_borrowing_engine(
             session = loan.enter_context(pool.borrow_connection(borrow, limits))
             schema = pool.find_schema(session, url, owner)
             session.use_schema(schema)
-            return _BorrowedConnection(session, schema, loan.pop_all())
+            return _BorrowedConnection(session, schema, find_marker(url, owner, schema), loan.pop_all())
 
     if dialect := _initialized_dialects.get(url):
         engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)

@@ -14,7 +14,8 @@ from weakref import WeakSet, WeakValueDictionary
 
 import psycopg
 
-from celeriac.plan.postgres import DEFAULT_SCHEMA, PostgresUrl
+from celeriac.events import emit
+from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.idle import IdleTimer
 from celeriac.stores.postgres import (
     CROWD_GROW_AFTER_S,
@@ -24,6 +25,7 @@ from celeriac.stores.postgres import (
 )
 from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
 from celeriac.stores.postgres_listener import NotificationListener
+from celeriac.stores.postgres_schema import SchemaSurvey, survey_schemas
 from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import time_left_s
 from celeriac.system.forks import ProcessLocal, protect_inherited_from_gc, reset_after_fork, reset_if_forked
@@ -37,20 +39,6 @@ _TRUSTED_S = 3.0
 #: How long a process avoids further connections after it has found the server nearly full.
 _CROWDED_FOR_S = 60.0
 _LONGEST_WAIT_S = 0.125
-#: What the connection's default schema contains: the records, the tables of another store, and Alembic's table. The
-#: records are recognized by an index, because the application may have a table `letters` of its own. The last value is
-#: whether the user can create tables only there.
-_DEFAULT_SCHEMA_CONTENT = f"""
-SELECT count(*) FILTER (WHERE relname = 'letters_newest') > 0,
-    count(*) FILTER (WHERE relname IN ('celeriac_coordination', 'celeriac_results_format')) > 0,
-    count(*) FILTER (WHERE relname = 'alembic_version') > 0,
-    NOT EXISTS (SELECT FROM pg_catalog.pg_namespace WHERE nspname = '{DEFAULT_SCHEMA}')
-        AND NOT has_database_privilege(current_database(), 'CREATE')
-        AND has_schema_privilege(current_schema(), 'CREATE')
-FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
-WHERE relname IN ('letters_newest', 'celeriac_coordination', 'celeriac_results_format', 'alembic_version')
-    AND nspname <> '{DEFAULT_SCHEMA}' AND (nspname = 'public' OR pg_table_is_visible(c.oid))
-"""  # noqa: S608 - constants
 
 
 class PoolLimits(NamedTuple):
@@ -103,7 +91,7 @@ class ConnectionPool:
     def __init__(self, url: PostgresUrl) -> None:
         self._url = url
         self.broker_schemas: set[str | None] = set()
-        self._implicit_schemas: dict[TableOwner, str | None] = {}
+        self._survey: SchemaSurvey | None = None
         self.listener = NotificationListener(url)
         self._idle: deque[_ConnectionSlot] = deque()
         self._users: WeakSet[object] = WeakSet()
@@ -154,26 +142,15 @@ class ConnectionPool:
             self._idle_timer.restart()
 
     def find_schema(self, session: AutocommitConnection, url: PostgresUrl, owner: TableOwner) -> str | None:
-        """Return the schema of a store's tables, or None for the connection's default schema.
-
-        Without a schema in the URL, that is `celeriac`. Releases up to 0.4 used the default schema, and their
-        processes may still create tables there, so a database that has one store there keeps all of them there.
-        """
+        """Return the schema of a store's tables, or None for the connection's default schema."""
         if url.schema is not None or owner == "application":
             return url.schema
-        if not self._implicit_schemas:
+        if self._survey is None:
             session.use_schema(None)
-            ((has_records, has_others, has_alembic, is_confined),) = session.execute(
-                _DEFAULT_SCHEMA_CONTENT.encode(), prepare=False
-            ).fetchall()
-            is_chosen = "search_path" in url.options.get("options", "")
-            uses_default = has_records or has_others or is_confined or is_chosen
-            is_alembic_foreign = has_alembic and not has_records
-            self._implicit_schemas = {
-                "records": None if uses_default and not is_alembic_foreign else DEFAULT_SCHEMA,
-                "store": None if uses_default else DEFAULT_SCHEMA,
-            }
-        return self._implicit_schemas[owner]
+            self._survey = survey_schemas(lambda query: session.execute(query.encode(), prepare=False), url)
+            if problem := self._survey.find_split(url):
+                emit("app", "app.misconfigured", problem=problem)
+        return self._survey.schema_of(owner)
 
     @property
     def _is_server_crowded(self) -> bool:

@@ -19,7 +19,8 @@ from celeriac.origin import install_command
 from celeriac.plan.brokers import is_postgres_url, scheme_of
 from celeriac.plan.postgres import PostgresUrl, parse_url
 from celeriac.stores import SQL_SCHEMES, sqlite
-from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, TableOwner, create_schema
+from celeriac.stores.postgres import READ_ONLY_STATE, TRANSIENT_STATES, TableOwner
+from celeriac.stores.postgres_schema import create_schema
 from celeriac.system.forks import (
     no_fork,
     protect_inherited_from_gc,
@@ -252,4 +253,4 @@ def create_missing_schema(connection: Connection) -> None:
     """Create the PostgreSQL schema of the connection's tables, if necessary, in the current transaction."""
     if _URL_OPTION in connection.get_execution_options():
         driver: Any = connection.connection.driver_connection
-        create_schema(connection.exec_driver_sql, driver.schema)
+        create_schema(connection.exec_driver_sql, driver.schema, driver.marker)

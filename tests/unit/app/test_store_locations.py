@@ -13,7 +13,7 @@ from celeriac import Operator, Plan, Policy, Schedule, sleep, step
 from celeriac.app.store_locations import StoreLocations, record_stores
 from celeriac.control.storage.moving import forget_former_stores, move_coordination
 from celeriac.doctor import run_rules, select_rules
-from celeriac.doctor.exposure import find_exposed_tables
+from celeriac.doctor.postgres_tables import find_exposed_tables
 from celeriac.doctor.release import check_release
 from celeriac.errors import CommandError
 from celeriac.records import DeadLetterStore, LetterFilter

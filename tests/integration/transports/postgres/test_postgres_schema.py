@@ -12,6 +12,8 @@ import pytest
 
 from celeriac.backends.postgres_database import PostgresDatabase
 from celeriac.coordination import open_coordination
+from celeriac.deploy.targets import render
+from celeriac.doctor import run_rules, select_rules
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan import Plan, check
 from celeriac.plan.postgres import parse_url
@@ -66,6 +68,17 @@ def use_stores(url, folder):
     return [[schema for schema, table in tables if table == marker] for marker in markers]
 
 
+def start_again(url):
+    """Forget the choice of schema, like a new process."""
+    postgres_pool.get_shared_connection_pool(parse_url(url))._survey = None
+
+
+def diagnose(plan):
+    report = run_rules(plan, None, (), select_rules(["plan"]), within_s=60)
+    assert report.unjudged == ()
+    return [finding.code for finding in report.findings]
+
+
 @pytest.mark.parametrize("is_pooled", [False, pytest.param(True, marks=pytest.mark.full)])
 def test_new_installation_keeps_its_tables_in_the_schema_celeriac(postgres_url, tmp_path, is_pooled):
     with ExitStack() as stack:
@@ -94,10 +107,58 @@ def test_existing_installation_stays_in_the_default_schema(postgres_url, tmp_pat
 
     for _ in range(2):
         assert use_stores(postgres_url, tmp_path) == [[records], ["public"], ["public"]]
-        postgres_pool.get_shared_connection_pool(parse_url(postgres_url))._implicit_schemas.clear()
+        start_again(postgres_url)
 
     with closing(open_coordination(postgres_url)) as coordination:
         assert coordination.load_document("kept").value == b"value"
+
+
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_tables_that_an_earlier_release_adds_later_are_reported_and_not_used(
+    postgres_url, tmp_path, caplog, is_rendered
+):
+    urls = dict.fromkeys(("state", "results", "coordination"), postgres_url)
+    plan = Plan(**urls, folder=tmp_path)
+    if is_rendered:
+        with psycopg.connect(postgres_url) as owner:
+            owner.execute(render(plan, "sql")["celeriac.sql"])
+    use_stores(postgres_url, tmp_path)
+    with closing(open_coordination(postgres_url)) as coordination:
+        assert coordination.compare_and_swap("kept", 0, b"value")
+    assert diagnose(plan) == []
+
+    use_stores(f"{postgres_url}?schema=public", tmp_path)
+    start_again(postgres_url)
+
+    with closing(open_coordination(postgres_url)) as coordination:
+        assert coordination.load_document("kept").value == b"value"
+    with closing(PostgresDatabase(postgres_url)) as results, results.autocommit_executor():
+        assert results._schema == "celeriac"
+    engine = open_engine(postgres_url, tmp_path)
+    with sql.open_connection(engine) as connection:
+        assert connection.exec_driver_sql("SELECT current_schema()").scalar() == "celeriac"
+    sql.close_engine(engine)
+    assert caplog.text.count("PLAN-363") == 1
+    assert diagnose(plan) == ["PLAN-363"]
+    assert diagnose(Plan(**dict.fromkeys(urls, f"{postgres_url}?schema=celeriac"), folder=tmp_path)) == []
+
+
+@pytest.mark.parametrize("is_rendered", [False, True])
+def test_other_tables_in_the_schema_celeriac_do_not_move_an_existing_installation(
+    postgres_url, tmp_path, is_rendered
+):
+    plan = Plan(coordination=postgres_url, folder=tmp_path)
+    with closing(open_coordination(f"{postgres_url}?schema=public")) as earlier:
+        assert earlier.compare_and_swap("kept", 0, b"value")
+    if is_rendered:
+        with psycopg.connect(postgres_url) as owner:
+            owner.execute(render(plan, "sql")["celeriac.sql"])
+    else:
+        use_stores(f"{postgres_url}?schema=celeriac", tmp_path)
+
+    with closing(open_coordination(postgres_url)) as coordination:
+        assert coordination.load_document("kept").value == b"value"
+    assert diagnose(plan) == []
 
 
 class RotatingPassword:
