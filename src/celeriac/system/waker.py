@@ -8,6 +8,21 @@ import socket
 from celeriac.system.posix import IS_POSIX
 
 _NEW_WORK, _NO_NEW_WORK = b"!", b"."
+_READ_BYTES = 4096
+
+
+def write_to_pipe(descriptor: int, data: bytes) -> None:
+    """Write to a non-blocking pipe without ever waiting, even in a signal handler.
+
+    eventlet replaces `os.write` and `os.read` with functions that wait in its hub, but not `writev` and `readv`.
+    """
+    os.writev(descriptor, [data])
+
+
+def _read_from_pipe(descriptor: int) -> bytes:
+    buffer = bytearray(_READ_BYTES)
+    count = os.readv(descriptor, [buffer])
+    return bytes(buffer[:count])
 
 
 class EventLoopWaker:
@@ -42,7 +57,7 @@ class EventLoopWaker:
         self._is_signalled = is_news
         signal = _NEW_WORK if is_news else _NO_NEW_WORK
         try:
-            self._sockets[1].send(signal) if self._sockets else os.write(self._writing, signal)
+            self._sockets[1].send(signal) if self._sockets else write_to_pipe(self._writing, signal)
         except OSError:  # The pipe is already full, or has just been closed.
             return
 
@@ -56,14 +71,14 @@ class EventLoopWaker:
     def _drain(self) -> bytes:
         signals = b""
         try:
-            while len(woken := self._read()) == 4096:
+            while len(woken := self._read()) == _READ_BYTES:
                 signals += woken
         except BlockingIOError:
             return signals
         return signals + woken
 
     def _read(self) -> bytes:
-        return self._sockets[0].recv(4096) if self._sockets else os.read(self._reading, 4096)
+        return self._sockets[0].recv(_READ_BYTES) if self._sockets else _read_from_pipe(self._reading)
 
     def close(self) -> None:
         for end in self._sockets or ():

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import resource
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -75,3 +77,30 @@ def test_news_is_reported_after_an_earlier_plain_wakeup() -> None:
     waker.wake(is_news=False)
     assert not waker.clear()
     waker.close()
+
+
+UNDER_EVENTLET = """
+import eventlet
+eventlet.monkey_patch()
+import os, signal, sys, time
+from celeriac.system.waker import EventLoopWaker
+from celeriac.transports.sqlite.notifier import _write_wakeup_to_pipe
+
+waker = EventLoopWaker()
+signal.signal(signal.SIGALRM, lambda *_: waker.wake())
+signal.setitimer(signal.ITIMER_REAL, 0.05)
+time.sleep(0.2)
+assert waker.clear(), "a signal that interrupts the hub wakes the loop"
+assert not waker.clear(), "an empty pipe does not block"
+
+os.mkfifo(sys.argv[1])
+frozen_consumer = os.open(sys.argv[1], os.O_RDWR | os.O_NONBLOCK)
+for _ in range(300):
+    _write_wakeup_to_pipe(sys.argv[1], b"!" * 4096)
+"""
+
+
+def test_waking_never_waits_in_eventlets_hub(tmp_path) -> None:
+    command = [sys.executable, "-c", UNDER_EVENTLET, str(tmp_path / "pipe")]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
