@@ -122,13 +122,16 @@ def assert_no_violations(store: str, reports: list[dict]) -> None:
 def faults_at_hand_offs(simulate, store: str, policies: str, *, is_exhaustive: bool) -> list[dict]:
     [clean] = simulate(store, f"{policies}//0")
     assert_no_violations(store, [clean])
-    names = [
-        f"{policies}/{kind}/{hand_off}"
+    faults = {
+        f"{policies}/{kind}/{hand_off}": hand_off
         for hand_off in range(0, clean["hand_offs"], 1 if is_exhaustive else 3)
         for kind in (HAND_OFF_FAULTS if is_exhaustive else [HAND_OFF_FAULTS[hand_off % len(HAND_OFF_FAULTS)]])
-    ]
-    reports = simulate(store, *names)
-    assert all(report.get("faults") or report["violations"] for report in reports), "a fault did not strike"
+    }
+    reports = simulate(store, *faults)
+    # Each run has its own interleaving, and so may end before one of the clean run's last hand-offs.
+    missed = [report for report in reports if not (report.get("faults") or report["violations"])]
+    assert all(report["hand_offs"] <= faults[report["name"]] for report in missed), "a fault did not strike"
+    assert len(missed) <= len(reports) / 4, "too many runs ended before their fault"
     return reports
 
 
