@@ -41,7 +41,6 @@ import psycopg
 from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
 from celeriac.stores.postgres_listener import NotificationChannel
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
-from celeriac.stores.postgres_schema import find_marker
 
 _LIMITS = PoolLimits(
     "results", max_connections=8, connect_timeout_s=5.0, reply_timeout_s=10.0, is_parallel=True
@@ -247,7 +246,7 @@ class PostgresDatabase:
         with self._translate_errors(), self.pool.borrow_connection(self, _LIMITS) as session:
             if not self._has_tables:
                 url = self._locate_tables(session)
-                _ensure_tables(session, url, find_marker(self._url, "store", url.schema))
+                _ensure_tables(session, url, self.pool.find_marker(self._url, "store"))
                 self._has_tables = True
             session.use_schema(self._schema)
             yield session

@@ -15,7 +15,6 @@ from celeriac.plan.postgres import PostgresUrl
 from celeriac.stores.postgres import TableOwner
 from celeriac.stores.postgres_connection import AutocommitConnection
 from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
-from celeriac.stores.postgres_schema import find_marker
 
 #: Writers of the history take turns, so they wait longer for a lock than the broker's statements do.
 _SET_LOCK_TIMEOUT = "SET LOCAL lock_timeout = '15s'"
@@ -82,7 +81,7 @@ def create_borrowing_engine(
             session = loan.enter_context(pool.borrow_connection(borrow, limits))
             schema = pool.find_schema(session, url, owner)
             session.use_schema(schema)
-            return _BorrowedConnection(session, schema, find_marker(url, owner, schema), loan.pop_all())
+            return _BorrowedConnection(session, schema, pool.find_marker(url, owner), loan.pop_all())
 
     if dialect := _initialized_dialects.get(url):
         engine = Engine(NullPool(borrow, dialect=dialect), dialect, _ENGINE_URL, execution_options=options)

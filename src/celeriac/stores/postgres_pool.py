@@ -152,6 +152,12 @@ class ConnectionPool:
                 emit("app", "app.misconfigured", problem=problem)
         return self._survey.schema_of(owner)
 
+    def find_marker(self, url: PostgresUrl, owner: TableOwner) -> str | None:
+        """Return the marker that records the result of `find_schema`, or None if that needs no record."""
+        if url.schema is not None or owner == "application" or self._survey is None:
+            return None
+        return self._survey.marker_of(owner) if self._survey.schema_of(owner) else None
+
     @property
     def _is_server_crowded(self) -> bool:
         return time.monotonic() < self._crowded_until

@@ -161,6 +161,26 @@ def test_other_tables_in_the_schema_celeriac_do_not_move_an_existing_installatio
     assert diagnose(plan) == []
 
 
+@pytest.mark.parametrize("is_set_for_role", [False, True])
+def test_new_project_does_not_move_one_that_has_another_default_schema(
+    postgres_url, tmp_path, is_set_for_role
+):
+    url = f"{postgres_url}?options=-csearch_path%3Dbilling"
+    if is_set_for_role:
+        role = f"billing_{uuid4().hex}"
+        url = postgres_url.replace("postgres@", f"{role}@")
+        with psycopg.connect(postgres_url) as admin:
+            admin.execute(f"CREATE ROLE {role} LOGIN SUPERUSER; ALTER ROLE {role} SET search_path = billing")
+    with closing(open_coordination(f"{postgres_url}?schema=billing")) as earlier:
+        assert earlier.compare_and_swap("kept", 0, b"value")
+
+    assert use_stores(postgres_url, tmp_path)[0] == ["celeriac"]
+
+    with closing(open_coordination(url)) as coordination:
+        assert coordination.load_document("kept").value == b"value"
+    assert diagnose(Plan(coordination=url, folder=tmp_path)) == []
+
+
 class RotatingPassword:
     current = ""
 
