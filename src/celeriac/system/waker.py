@@ -1,4 +1,7 @@
-"""A pipe with which any thread can wake an event loop."""
+"""A pipe with which any thread or signal handler can wake an event loop.
+
+It uses `os.writev` and `os.readv`, because eventlet replaces `os.write` and `os.read` with functions that wait.
+"""
 
 from __future__ import annotations
 
@@ -9,20 +12,6 @@ from celeriac.system.posix import IS_POSIX
 
 _NEW_WORK, _NO_NEW_WORK = b"!", b"."
 _READ_BYTES = 4096
-
-
-def write_to_pipe(descriptor: int, data: bytes) -> None:
-    """Write to a non-blocking pipe without ever waiting, even in a signal handler.
-
-    eventlet replaces `os.write` and `os.read` with functions that wait in its hub, but not `writev` and `readv`.
-    """
-    os.writev(descriptor, [data])
-
-
-def _read_from_pipe(descriptor: int) -> bytes:
-    buffer = bytearray(_READ_BYTES)
-    count = os.readv(descriptor, [buffer])
-    return bytes(buffer[:count])
 
 
 class EventLoopWaker:
@@ -57,7 +46,10 @@ class EventLoopWaker:
         self._is_signalled = is_news
         signal = _NEW_WORK if is_news else _NO_NEW_WORK
         try:
-            self._sockets[1].send(signal) if self._sockets else write_to_pipe(self._writing, signal)
+            if self._sockets:
+                self._sockets[1].send(signal)
+            else:
+                os.writev(self._writing, [signal])
         except OSError:  # The pipe is already full, or has just been closed.
             return
 
@@ -78,7 +70,11 @@ class EventLoopWaker:
         return signals + woken
 
     def _read(self) -> bytes:
-        return self._sockets[0].recv(_READ_BYTES) if self._sockets else _read_from_pipe(self._reading)
+        if self._sockets:
+            return self._sockets[0].recv(_READ_BYTES)
+        buffer = bytearray(_READ_BYTES)
+        count = os.readv(self._reading, [buffer])
+        return bytes(buffer[:count])
 
     def close(self) -> None:
         for end in self._sockets or ():

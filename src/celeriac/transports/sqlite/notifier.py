@@ -19,7 +19,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from celeriac.system.private_files import make_private_folder
-from celeriac.system.waker import EventLoopWaker, write_to_pipe
+from celeriac.system.waker import EventLoopWaker
 
 _WAKEUP, _BURST = b"!", b"~"
 #: A younger pipe or directory may belong to a consumer that is still starting.
@@ -116,7 +116,7 @@ def _write_wakeup_to_pipe(pipe: str, signal: bytes) -> None:
             raise
         return
     try:
-        write_to_pipe(descriptor, signal)
+        os.writev(descriptor, [signal])  # eventlet's `os.write` would wait for room.
     except (BlockingIOError, BrokenPipeError):
         # The pipe is full of notifications, or has just been closed.
         return
