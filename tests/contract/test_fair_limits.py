@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 from unittest.mock import patch
@@ -16,16 +16,18 @@ from celeriac.app.pending.predecessors import LostDependencyDetector
 from celeriac.control.actions.rescheduling import reschedule
 from celeriac.control.explaining.verdict import describe_blocked_task
 from celeriac.control.policies import pausing
-from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.coordination.permits import ConcurrencyPermitRequest, LimitDueForSweep
 from celeriac.deadletters import CallEdit
 from celeriac.deadletters.ordering import held_keys_chore
 from celeriac.doctor.rules.waiting import check_limit_backlog
 from celeriac.doctor.snapshot import SystemSnapshot
-from celeriac.errors import AppError, CoordinationUnavailable, FlowError
+from celeriac.errors import AppError, CoordinationUnavailable, FlowError, LetterError
 from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.plan import SharedLimit
+from celeriac.publish import publisher
 from celeriac.records import DeadLetterStore
 from celeriac.tasks.policy import apply_policies_to_all_tasks
+from servers.failing import failing
 from servers.messages import take_all
 from servers.shop import Shop
 from servers.waiting import eventually
@@ -247,6 +249,41 @@ def test_an_ordered_key_waits_until_its_dead_letter_is_resolved(stopped, action,
     assert getattr(stopped.operator, action)(letter).done
     assert stopped.run() == expected
     assert stopped.flow.context.permits.count_active_limits() == 0
+
+
+class Killed(BaseException):
+    pass
+
+
+@every_route
+@pytest.mark.parametrize("error", [ValueError("refused"), Killed()], ids=["refused", "killed"])
+@pytest.mark.parametrize("has_waiting_call", [True, False])
+def test_a_replay_that_is_not_sent_keeps_the_key_waiting(open_ledger, error, has_waiting_call):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = ValueError()
+    ledger.send("a1 a2" if has_waiting_call else "a1")
+    assert ledger.run() == "a1"
+    letter = ledger.letter()
+    with failing(publisher, "publish_batch", error), suppress(Killed, LetterError):
+        ledger.operator.replay(letter)
+    if has_waiting_call:
+        ledger.sweep_after_expiry()
+    else:
+        an_hour_later = [LimitDueForSweep("shop/task/shop.*=a", "", None, has_work=False, overdue_s=3540.0)]
+        permits = ledger.flow.context.permits
+        [ticket] = permits.running_and_reserved_tickets("shop/task/shop.*=a")
+        request = ConcurrencyPermitRequest("shop/task/shop.*=a", 1, ticket, 0)
+        permits.reserve_permits([request], timedelta(milliseconds=1))
+        time.sleep(0.01)
+        with patch.object(type(permits), "limits_due_for_sweep", return_value=an_hour_later):
+            ledger.flow.sweeper.sweep_due_limits()
+    ledger.send("a3" if has_waiting_call else "a2 a3")
+    assert ledger.run() == ""
+
+    with patch("celeriac.deadletters.replay.CLAIM_TIMEOUT_S", 0):
+        assert ledger.operator.replay(letter).done
+    assert ledger.run() == "a1 a2 a3"
+    assert ledger.flow.context.permits.count_active_limits() == 0
 
 
 def test_a_replay_that_dies_again_keeps_the_key_waiting(stopped):

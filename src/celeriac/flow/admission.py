@@ -149,7 +149,7 @@ class FlowAdmission:
 
         def cancel_reservations() -> None:
             for message in messages:
-                self._dispatcher.cancel_reservations(message, message.reserved, is_late=True)
+                self._dispatcher.cancel_unsent_reservations(message)
 
         messages = [message for message in messages if message.claim is not None or message.reserved]
         if messages and self._is_store_visible_to_workers(messages):

@@ -568,7 +568,12 @@ class World:
             if self._scenario.seed % 2 == 0 and letter.reason == "failed" and not self._is_repaired:
                 self._replay()
                 return
-            self.history.discarded[letter.task_id] = SCHEDULER.now, f"{letter.reason}: {letter.message}"
+            if letter.state == "replaying":
+                self._operate("finish a replay", lambda node, letter=letter: node.replay(letter.id))
+                continue
+            # A call whose worker crashed can fail again after its first letter was discarded.
+            ended_at = self.history.discarded.get(letter.task_id, (SCHEDULER.now,))[0]
+            self.history.discarded[letter.task_id] = ended_at, f"{letter.reason}: {letter.message}"
             self._operate("discard a dead letter", lambda node, letter=letter: node.discard(letter.id))
         self._observer.check_held_keys()
 

@@ -34,6 +34,7 @@ from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
+from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.worker_limits import announce_worker_limits
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.waits.dependencies import TaskDependencyTracker, dependency_wait_deadline
@@ -224,6 +225,9 @@ class BlockedTaskSweeper:
     def _sweep_limit(self, due: LimitDueForSweep, queue_length: Callable[[str], int | None]) -> _SweepResult:  # noqa: PLR0911
         kind = self._names.parse_permit_queue_name(due.limit)[0]
         permits = self._context.permits
+        if kind == "task" and self._is_overdue_for_dead_letter(due):
+            handoffs = permits.release_next_parked_tasks(due.limit)
+            return self._result_with_postponed_sweep(_MAX_POLL_DELAY)._replace(handoffs=handoffs)
         if kind in PERMIT_KINDS:
             return self._expire_stale_permits(due, kind, queue_length)
         if due.has_work or due.overdue_s is not None or due.first_place is None:
@@ -281,6 +285,14 @@ class BlockedTaskSweeper:
                 min(max(timedelta(seconds=due.overdue_s), RESEND_AFTER), _MAX_DELAY)
             )
         return _SweepResult(dispatch(expire=True))
+
+    def _is_overdue_for_dead_letter(self, due: LimitDueForSweep) -> bool:
+        """Return whether an expired reservation is that of a dead letter, whose replay may not have been sent."""
+        if due.overdue_s is None:
+            return False
+        if due.group and not self._rules.is_ordered(self._names.parse_group_label(due.group).family):
+            return False
+        return LetterHolds(self._context).is_holding(due.limit)
 
     def _has_pending_holder(self, limit: str) -> bool:
         tickets = self._context.permits.running_and_reserved_tickets(limit)

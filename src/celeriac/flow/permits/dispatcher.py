@@ -295,6 +295,12 @@ class PermitDispatcher:
         place = None if is_late else message.position_us
         self.publish_released_tasks(self._cancel_stored_reservations(message, limits, place))
 
+    def cancel_unsent_reservations(self, message: TaskMessage) -> None:
+        """Cancel the reservations of a call that was not sent. An `ordered` key still waits for its dead letter."""
+        kept = self._ordered_limit_for(message) if message.letter else None
+        unused = [name for name in message.reserved if kept is None or name != kept.name]
+        self.cancel_reservations(message, unused, is_late=True)
+
     def _cancel_stored_reservations(
         self, message: TaskMessage, limits: Sequence[str], place: int | None
     ) -> list[ParkedMessage]:

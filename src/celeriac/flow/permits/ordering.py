@@ -70,6 +70,10 @@ class LetterHolds:
             for first in permits.first_parked_messages(usage.limit, 1)
         ]
 
+    def is_holding(self, limit: str) -> bool:
+        """Return whether the key with this permit queue is waiting for a dead letter."""
+        return any(self.limit_of(hold) == limit for hold in self.read())
+
     def limit_of(self, hold: LetterHold) -> str:
         """Return the name of the permit queue in which the key's calls are waiting."""
         return self._context.names.permit_queue_name("task", hold.subject)
