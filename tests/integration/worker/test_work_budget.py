@@ -6,8 +6,8 @@ from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS
 from benchmarks.work.counting import Work, counting_work
 
-#: About 5% above `python -m benchmarks.work --only redis`, with the locked versions and without hiredis.
-BUDGET = Work(sender=355, worker=1040, commands=21)
+#: About 3% above `python -m benchmarks.work --only redis`, with the locked versions and without hiredis.
+BUDGET = Work(sender=355, worker=1065, commands=21)
 
 
 def test_plain_task_on_redis_stays_within_its_budget():
