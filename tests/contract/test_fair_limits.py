@@ -258,7 +258,9 @@ class Killed(BaseException):
 @every_route
 @pytest.mark.parametrize("error", [ValueError("refused"), Killed()], ids=["refused", "killed"])
 @pytest.mark.parametrize("has_waiting_call", [True, False])
-def test_a_replay_that_is_not_sent_keeps_the_key_waiting(open_ledger, error, has_waiting_call):
+def test_a_replay_that_is_not_sent_keeps_the_key_waiting(open_ledger, monkeypatch, error, has_waiting_call):
+    # A sender that has just seen the limit full would park the replay, and the sweeper would then send it.
+    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 0)
     ledger = open_ledger(**ORDERED)
     ledger.errors["a1"] = ValueError()
     ledger.send("a1 a2" if has_waiting_call else "a1")
