@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -18,6 +19,20 @@ from celeriac.tasks.stages import policy_of
 def can_interrupt(executor: ExecutorCapabilities, task: Any) -> bool:
     """Return whether an executor can stop a running task."""
     return executor.can_interrupt(is_async=is_async_function(task.run))
+
+
+class GreenPoolProxy:
+    """A gevent or eventlet pool whose `terminate_job` returns at once. eventlet's own waits for the task to end."""
+
+    def __init__(self, pool: Any) -> None:
+        self._pool = pool
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def terminate_job(self, pid: int, signal: int | None = None) -> None:
+        """Raise `GreenletExit` in a task."""
+        threading.Thread(target=self._pool.terminate_job, args=(pid, signal), daemon=True).start()
 
 
 def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanError]:

@@ -22,7 +22,7 @@ from celery.worker import state
 from celeriac.compat.configuration import is_set
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
-from celeriac.executors.interruptible import can_interrupt
+from celeriac.executors.interruptible import GreenPoolProxy, can_interrupt
 from celeriac.flow.permits.held_permits import HeldPermit
 from celeriac.flow.permits.leases import validity_s
 from celeriac.plan.executors import executor_of_pool_class
@@ -227,8 +227,7 @@ class LeaseGuard(bootsteps.StartStopStep):
     def _send_signal(self, request: Any, number: int) -> None:
         pool, pid = self._worker.pool, request.worker_pid
         if pool.is_green:
-            # eventlet waits for the task to end.
-            threading.Thread(target=pool.terminate_job, args=(pid, number), daemon=True).start()
+            GreenPoolProxy(pool).terminate_job(pid, number)
         elif self._has_processes and self._consuming_pool is None:
             # After `terminate_job`, prefork would revoke a later task that the process had just started.
             with suppress(ProcessLookupError):

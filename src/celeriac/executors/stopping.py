@@ -34,7 +34,7 @@ from celery.worker import state
 from celeriac.compat.configuration import is_set
 from celeriac.compat.worker import call_while_joining, cancel_request, snapshot_request_set
 from celeriac.events import emit
-from celeriac.executors.interruptible import can_interrupt
+from celeriac.executors.interruptible import GreenPoolProxy, can_interrupt
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
 from celeriac.plan.executors import UNKNOWN_EXECUTOR, executor_of_pool_class
@@ -127,7 +127,8 @@ class Shutdown(bootsteps.StartStopStep):
     """The worker bootstep that owns the shutdown.
 
     The main thread calls `advance` between the event loop's callbacks and in the pool's wait. It may be blocked by a
-    server or by a task, so other threads see to the last stage and to the deadline.
+    server or by a task, so other threads see to the last stage and to the deadline. With gevent and eventlet, the loop
+    also waits for messages and for free slots, so another greenlet calls `advance` too.
     """
 
     # Steps stop in reverse order, so this one stops before the pool.
@@ -160,6 +161,7 @@ class Shutdown(bootsteps.StartStopStep):
         conf, timeout = worker.app.conf, _STOP_TIMEOUTS.get(worker)
         self._executor = executor_of_pool_class(type(worker.pool))
         WORKER.is_interrupting = lambda: self.stage >= Stage.INTERRUPTING
+        WORKER.is_green = self._executor.is_green
         self._times = ShutdownTimes(
             math.inf if timeout is None else timeout.total_seconds(),
             max(float(conf.worker_soft_shutdown_timeout or 0), 0.0),
@@ -298,8 +300,9 @@ class Shutdown(bootsteps.StartStopStep):
             # A task that catches its termination has not done its work, and must not succeed.
             pid = request.worker_pid if self._executor.has_processes else None
             RUNNING.interrupt(id(request.delivery_info), pid)
+        pool = self._worker.pool
         try:
-            cancel_request(request, self._worker.pool)
+            cancel_request(request, GreenPoolProxy(pool) if self._executor.is_green else pool)
         except Exception as error:  # The pool cannot stop tasks, or a server is unavailable.
             emit("worker", "worker.not_interrupted", task=request.name, task_id=request.id, error=repr(error))
             if not isinstance(error, NotImplementedError):
@@ -315,6 +318,8 @@ class Shutdown(bootsteps.StartStopStep):
 
     def _kill_tasks_when_due(self) -> None:
         while self.stage < Stage.EXITING and not self._has_ended:
+            if self._executor.is_green and self.stage is Stage.INTERRUPTING:
+                self.advance()
             time.sleep(_POLL_S)
         with self._stopping_tasks:
             if self._has_ended:

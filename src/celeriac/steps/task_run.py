@@ -65,6 +65,7 @@ class WorkerLimits:
         default_hard_s: Celeriac's default limit. Resumable tasks heed it even where nothing enforces it.
         enforces_soft_limit: Returns whether the executor raises a task's soft time limit itself.
         is_interrupting: Returns whether a shutdown has stopped waiting for the running tasks.
+        is_green: Whether the executor is gevent or eventlet.
     """
 
     soft_s: float | None = None
@@ -72,6 +73,7 @@ class WorkerLimits:
     default_hard_s: float | None = None
     enforces_soft_limit: Callable[[BoundTask], bool] = lambda _: False
     is_interrupting: Callable[[], bool] = lambda: False
+    is_green: bool = False
 
 
 WORKER = WorkerLimits()

@@ -14,6 +14,7 @@ from celery.app.task import Context
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 from celery.utils.serialization import get_pickled_exception
 from celery.worker import state
+from greenlet import GreenletExit
 from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 from msgspec.structs import replace
@@ -31,6 +32,7 @@ from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
 from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
 from celeriac.steps.ending import has_started
+from celeriac.steps.task_run import WORKER
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.cancelling import TimedOut
@@ -136,6 +138,9 @@ class Request(compat.Request):
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Record the start of the task, and acknowledge it unless it has `acks_late`."""
+        if WORKER.is_green and SLOT.is_worker_draining:
+            # The task has waited for a slot, or has just arrived. Closing the connection requeues its message.
+            raise GreenletExit
         self.record_start()
         try:
             super().on_accepted(pid, time_accepted)

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 import celeriac
+from servers.crash_shop import CrashShop, broker_url
 from servers.redis_server import running_redis
 from servers.waiting import eventually
 
@@ -165,7 +166,9 @@ def test_cold_shutdown_ends_as_soon_as_the_tasks_have_finished(project, tmp_path
 
 
 @pytest.mark.full(except_for=["early-threads"])
-@pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
+@pytest.mark.parametrize(
+    "executor", ["processes", "prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]
+)
 @pytest.mark.parametrize("ack", ["late", "early"])
 def test_task_that_does_not_stop_is_killed_but_not_lost(project, tmp_path, executor, ack):
     with running_redis(tmp_path) as redis:
@@ -174,6 +177,26 @@ def test_task_that_does_not_stop_is_killed_but_not_lost(project, tmp_path, execu
         assert worker.wait(within=90) == 0, worker.log
         assert waiting_count(shop) == (ack == "late"), worker.log
         assert (task_id in shop.celeriac("dead", "list", "--json").stdout) == (ack == "early"), worker.log
+
+
+@pytest.mark.full(except_for=["redis-gevent-full"])
+@pytest.mark.parametrize("waiting", [pytest.param(0, id="quiet"), pytest.param(3, id="full")])
+@pytest.mark.parametrize("executor", ["gevent", "eventlet"])
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
+def test_green_worker_interrupts_its_tasks_while_its_loop_waits(project, request, broker, executor, waiting):
+    """The loop waits for a message if the queue is quiet, and for a slot if the pool is full."""
+    pool = f'executor = "{executor}"\ngrace = "1ms"\nprefetch = 4'
+    shop = CrashShop(project, broker_url(broker, request), 2, pool)
+    for number in range(2 + waiting):
+        shop.send("work", str(number), gate="open")
+    worker = shop.start_worker()
+    eventually(lambda: len(shop.count("started")) == 2, within=120)
+    started = shop.count("started")
+    worker.signal(signal.SIGTERM)
+    assert worker.wait(within=90) == 0, worker.log
+    assert shop.count("left") == shop.count("started") == started, worker.log
+    assert "Traceback" not in worker.log
+    assert eventually(lambda: waiting_count(shop.project)) == 2 + waiting
 
 
 #: Sends SIGTERM from a callback of the event loop that never returns.
