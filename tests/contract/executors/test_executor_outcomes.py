@@ -88,7 +88,9 @@ def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
     # Before Celery 5.7, `send_task` overrides the task's option by default.
     ignored = shop.app.send_task("shop.silent", (key,), ignore_result=None)
     eventually(lambda: ["silent", key] in shop.lines("recorded"), within=WITHIN_S)
-    assert shop.send("give", 1, ignore_result=True).state == "PENDING"
+    # The tracer of Celery 5.5 tracks the start of a call that ignores its result.
+    unfinished = ("PENDING", "STARTED") if celery.version_info < (5, 6) else ("PENDING",)
+    assert shop.send("give", 1, ignore_result=True).state in unfinished
     failed = shop.send("silent_failure")
     kept = shop.app.AsyncResult(failed.id)
     eventually(lambda: kept.state == "FAILURE", within=WITHIN_S)
