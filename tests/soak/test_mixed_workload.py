@@ -176,7 +176,7 @@ class Fleet:
 
     def supervise(self) -> None:
         for name, process in list(self.processes.items()):
-            if not process.is_running:
+            if not process.is_running():
                 self.unexpected_exits += 1
                 self.kill(name)
 
@@ -277,13 +277,13 @@ def test_mixed_workload_loses_nothing_and_keeps_its_limits(backend, project, rec
         "stuck": pending_count(shop),
         "limits_exceeded": len(exceeded),
         "rejected_but_ran": len(history.rejected & set(history.completions)),
+        "unexpected_exits": fleet.unexpected_exits,
     }
     figures = {
         "accepted": len(history.accepted),
         "rejected": len(history.rejected),
         "ran_twice": sum(count > 1 for count in history.completions.values()),
         "dead_letters_replayed": replayed,
-        "unexpected_exits": fleet.unexpected_exits,
         "faults": dict(Counter(faults)),
         **failures,
     }

@@ -125,7 +125,7 @@ def test_cluster_maintenance_loses_no_task_and_dead_letters_none(
         eventually(
             lambda: not (history.refresh().unfinished() or queued_count(shop)), within=STUCK_AFTER_S, every=1
         )
-    exits = sum(not worker.is_running for worker in workers)
+    exits = sum(not worker.is_running() for worker in workers)
     # A message that a worker never acknowledges is back in its queue after this.
     for worker in workers:
         worker.stop()
