@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 _WRITES = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 #: More hand-offs than this mean that a task is going round in circles.
-_HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 1000, 30
+_HAND_OFFS_AT_START, _HAND_OFFS_PER_S = 2000, 30
 #: A statement of the result backend, which shares its connections with the broker.
 _POSTGRES_RESULTS = re.compile(r"celeriac_(results|groups|chord)|^BEGIN")
 #: The stores share their connections, so the outage of one must not keep the others from connecting.
