@@ -193,6 +193,10 @@ def test_fair_limits_ordered_keys_and_stored_schedules_keep_the_guarantees(simul
     assert_no_violations("redis", simulate("redis", "ordered//0", *TENANT_SEEDS))
 
 
+def test_redelivery_that_is_blocked_beside_its_own_continuation_does_not_lose_the_task(simulate):
+    assert_no_violations("redis", simulate("redis", 1094))
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("store", STORES)
 def test_a_fault_does_not_change_the_order_of_an_ordered_key(simulate, store):

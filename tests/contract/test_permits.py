@@ -282,6 +282,22 @@ def test_a_late_confirmation_does_not_erase_a_task_that_was_parked_again(
     assert permits.released_unconfirmed_tasks(queue.name) == [newer]
 
 
+@pytest.mark.parametrize("key", ["", "tenant"])
+@pytest.mark.parametrize("is_one_request", [False, True])
+def test_a_message_with_another_marker_does_not_take_the_entry_at_its_place(
+    queue, permits, key, is_one_request
+):
+    assert queue.acquire("a")
+    applicant = queue.applicant("b")._replace(key=key)
+    later = ParkTaskRequest(applicant, queue.group, b"key held:2", marker=b"held:2")
+    earlier = ParkTaskRequest(applicant, queue.group, b"key held:1", marker=b"held:1")
+    if is_one_request:
+        assert permits.park_tasks([later, later, earlier]).conflicts == [2]
+    else:
+        assert [permits.park_tasks([entry]).conflicts for entry in (later, later, earlier)] == [[], [], [0]]
+    assert [handoff.message for handoff in queue.release("a")] == [later.message]
+
+
 def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(
     queue: Queue, permits: PermitStore
 ) -> None:

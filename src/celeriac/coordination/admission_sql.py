@@ -28,6 +28,7 @@ _row = permits.c
 FIND_STORED = select(_row.who, _row.limit_name, _row.place, _row.run, _row.task_group, _row.lapses_at).where(
     _row.who.in_(bindparam("tickets")), _row.message.is_not(None)
 )
+_FIND_STORED_MESSAGES = FIND_STORED.add_columns(_row.message)
 
 
 class PermitAdmission:
@@ -80,16 +81,21 @@ class PermitAdmission:
         """Store tasks, and return the indexes of those whose ticket belongs to another message."""
         tickets = [entry.applicant.ticket for entry in entries]
         stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-        for ticket, name, position, origin, group, until in self._connection.execute(
-            FIND_STORED, {"tickets": tickets}
+        stored_messages: dict[tuple[str, str], bytes] = {}
+        for ticket, name, position, origin, group, until, message in self._connection.execute(
+            _FIND_STORED_MESSAGES, {"tickets": tickets}
         ):
             stored_rows[ticket].append((name, place_of_row(position, origin), group, until))
+            stored_messages[name, ticket] = bytes(message)
         conflicts, turns = [], Turns(self._connection)
         rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
-        for index, (request, group, message, sweep_after) in enumerate(entries):
+        for index, (request, group, message, sweep_after, marker) in enumerate(entries):
             name, ticket = request.limit, request.ticket
             same = (name, request.place, group, None)
-            if any(row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]):
+            is_elsewhere = any(
+                row != same and (row[0] == name or row[3] is None) for row in stored_rows[ticket]
+            )
+            if is_elsewhere or marker not in stored_messages.get((name, ticket), marker):
                 conflicts.append(index)
                 continue
             limit, position = self._locked[name], request.position
@@ -98,6 +104,7 @@ class PermitAdmission:
                     continue  # It keeps the turn that it has.
                 position = turns.take(request, limit.now, had_turn=ticket in limit.reserved)
             stored_rows[ticket].append(same)
+            stored_messages[name, ticket] = message
             row = {"place": position, "run": encode_origin(request), "message": message, "task_group": group}
             rows[name][ticket] = {"who": ticket, **row}
             if len(rows[name]) == 1 and limit.is_unused():

@@ -87,12 +87,14 @@ class ParkTaskRequest(NamedTuple):
     Attributes:
         group: The label under which `summarize_parked_groups` counts it.
         sweep_after: The longest delay before its limit is due for a sweep.
+        marker: Bytes that every copy of the message contains. A stored message without them is another message.
     """
 
     applicant: ConcurrencyPermitRequest
     group: str
     message: bytes
     sweep_after: timedelta = RESEND_AFTER
+    marker: bytes = b""
 
 
 class ParkedMessage(NamedTuple):

@@ -127,8 +127,8 @@ class RedisPermitStore:
         result, start = ParkTasksResult([], []), 0
         for chunk in split_into_requests(entries, lambda entry: len(entry.message), _CHUNK):
             arguments: list[Any] = []
-            for request, group, message, sweep_after in chunk:
-                arguments += (*_parking_arguments(request, group), message, to_ms(sweep_after))
+            for request, group, message, sweep_after, marker in chunk:
+                arguments += (*_parking_arguments(request, group), message, to_ms(sweep_after), marker)
             limits = [entry.applicant.limit for entry in chunk]
             conflicts, handoffs = self._run_permit_script(
                 "park" if is_new else "park_accepted", limits, *arguments, self._give_up_at_ms()

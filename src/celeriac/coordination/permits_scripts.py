@@ -229,10 +229,11 @@ local function reserve(name, number, capacity, ticket, position, ttl, confirm_wi
 end
 
 -- Return false if another message has this ticket.
-local function park(name, number, capacity, ticket, position, key, member, message, delay, is_unreserved)
+local function park(name, number, capacity, ticket, position, key, member, message, delay, marker, is_unreserved)
   local _, runs, called, waiting, messages = keys_of(number)
   if redis.call('HSETNX', places, ticket, name) == 0 then
     if not redis.call('ZSCORE', waiting, ticket) or redis.call('HGET', indexed, ticket) ~= member then return false end
+    if not string.find(redis.call('HGET', messages, ticket) or marker, marker, 1, true) then return false end
     redis.call('HSET', messages, ticket, message)
     position, key = redis.call('ZSCORE', waiting, ticket), ''
   elseif redis.call('HSETNX', messages, ticket, message) == 0 then
@@ -375,7 +376,7 @@ function push(list, envelope, number)
       local start = '[{"push":"' .. route_of(ARGV[final + 1], list) .. ' ' .. ARGV[final + 7] .. ' '
       while true do
         local record = start .. #shared .. '","envelope":{"delivery_tag":"' .. shared .. ARGV[gate + 1]
-        if park(name, keys, capacity, ticket, position, key, member, record, RESEND_AFTER, is_unreserved) then
+        if park(name, keys, capacity, ticket, position, key, member, record, RESEND_AFTER, '', is_unreserved) then
           return
         end
         is_unreserved = false
@@ -431,17 +432,17 @@ redis.call('HSET', runs, '', capacity)
 redis.call('ZADD', limits, 'NX', now + IDLE_SWEEP_AFTER, name)
 """
 
-#: ARGV: name, capacity, ticket, position, key, index member, message, sweep delay of each entry. Returns conflicts
-#: and hand-offs.
+#: ARGV: name, capacity, ticket, position, key, index member, message, sweep delay and marker of each entry. Returns
+#: conflicts and hand-offs.
 _PARK = """
 local conflicts, out, numbers = {}, {}, {}
 for number = 1, limit_count do
-  local name = ARGV[number * 8 - 7]
-  if park(name, number, unpack(ARGV, number * 8 - 6, number * 8)) then numbers[name] = number
+  local name = ARGV[number * 9 - 8]
+  if park(name, number, unpack(ARGV, number * 9 - 7, number * 9)) then numbers[name] = number
   else conflicts[#conflicts + 1] = number - 1 end
 end
 for number = 1, limit_count do
-  local name = ARGV[number * 8 - 7]
+  local name = ARGV[number * 9 - 8]
   if numbers[name] == number then dispatch(name, number, out) end
 end
 return {conflicts, out}

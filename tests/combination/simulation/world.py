@@ -242,7 +242,7 @@ class World:
         if self.history.scenario.has_streams:
             try:
                 celeriac.write_stream(f"{word} {self.history.runs.index(run)}")
-            except NotNow:
+            except (NotNow, Interruption):
                 run.outcome, run.ended_at = "suspended", SCHEDULER.now
                 raise
 

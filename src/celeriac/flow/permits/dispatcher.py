@@ -395,9 +395,11 @@ class PermitDispatcher:
 
     def _to_park_request(self, blocked: BlockedMessage) -> ParkTaskRequest:
         request, group, _ = self._to_gate_limit(*blocked)
-        return ParkTaskRequest(
-            request, group, encode_stored_message(blocked.message), blocked.limit.sweep_after
-        )
+        # A redelivered message can be parked at the place of its own successor. It must not take that one's entry,
+        # because the broker may have seen its key already, and would then accept neither of them.
+        marker = (blocked.message.once or "").encode()
+        stored = encode_stored_message(blocked.message)
+        return ParkTaskRequest(request, group, stored, blocked.limit.sweep_after, marker)
 
     def _release_full_batches_and_finished_waits(
         self, blocked: Sequence[BlockedMessage]
