@@ -261,7 +261,7 @@ def test_json_record_is_written_when_an_extra_value_cannot_be_printed(heard):
         ("first line\nsecond %s", ("line",)),
         ("\x1b[32m%s\x1b[0m", ("green",)),
         ("lost %s", (OSError(SECRET),)),
-        ("password=%s for user %d", ("s3cret", 7)),
+        ("password=%s for user %d", ("typed-in", 7)),
         ('{"event": "signed_up", "has_password": true}', ()),
     ],
 )
