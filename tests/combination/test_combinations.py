@@ -197,6 +197,10 @@ def test_redelivery_that_is_blocked_beside_its_own_continuation_does_not_lose_th
     assert_no_violations("redis", simulate("redis", 1094))
 
 
+def test_replay_of_a_task_whose_dependency_failed_waits_for_its_limit(simulate):
+    assert_no_violations("redis", simulate("redis", 1097))
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("store", STORES)
 def test_a_fault_does_not_change_the_order_of_an_ordered_key(simulate, store):

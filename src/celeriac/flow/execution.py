@@ -171,8 +171,7 @@ class TaskRunLimitEnforcer:
 
     def _raise_if_waiting_or_paused(self, run: _RunAttempt) -> None:
         message = run.message
-        # A worker of 0.3 marks a parent whose child has failed.
-        if message.unmet is not None and not (message.generation or message.children):
+        if message.fails_as_unmet:
             raise Unmet("TASK-004", f"{message.unmet}. It did not run.", fix="replay it to run it now")
         if limit := self._dependencies.queue_of_next_dependency(message):
             raise _must_queue_error(

@@ -216,6 +216,12 @@ class TaskMessage(msgspec.Struct):
         for name in (wire.UNTIL, wire.UNMET, wire.CHILDREN, wire.AFTER_IGNORED):
             self.headers.pop(name, None)
 
+    @property
+    def fails_as_unmet(self) -> bool:
+        """Whether a worker fails the task because of its dependency. A replay runs it anyway."""
+        # A worker of 0.3 marks a parent whose child has failed.
+        return self.unmet is not None and not (self.generation or self.children)
+
     def _read_tuple(self, name: str, kind: type[T]) -> T | None:
         try:
             return msgspec.convert(self.headers[name], kind, strict=False) if name in self.headers else None

@@ -45,7 +45,7 @@ class BatchCollector:
 
     def batch_queue_for_message(self, policy: Policy, message: TaskMessage) -> PermitQueueSpec | None:
         """Return the queue in which a call waits for its batch, or None if the message is not such a call."""
-        if policy.batch is None or message.calls is not None or message.alone:
+        if policy.batch is None or message.calls is not None or message.alone or message.unmet:
             return None
         task = message.name
         subject = f"{task}={message.key} {message.queue} {message.priority}"

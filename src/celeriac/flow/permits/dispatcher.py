@@ -354,7 +354,7 @@ class PermitDispatcher:
         """Return the limits that a message has yet to pass, in order."""
         task, key = message.name, message.key
         # A task that is due later waits at the broker, and its limits apply when it is due.
-        if key is None or message.unmet is not None or message.due_at > time.time() or message.has_expired:
+        if key is None or message.fails_as_unmet or message.due_at > time.time() or message.has_expired:
             return []
         policy = self._context.policy_for_task(task)
         if wait_queue := self._dependencies.queue_of_next_dependency(
