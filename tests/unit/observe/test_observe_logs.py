@@ -271,6 +271,7 @@ def test_a_record_keeps_its_message_its_arguments_and_its_fields(heard, message,
     assert record.args == args
     assert vars(record).keys() <= vars(logging.LogRecord("", 0, "", 0, "", (), None)).keys() | {"message"}
     assert "s3cret" not in record.getMessage()
+    assert "typed-in" not in record.getMessage()
 
 
 def test_a_credential_in_an_argument_is_hidden_without_changing_the_template(heard):
