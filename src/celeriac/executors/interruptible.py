@@ -22,7 +22,7 @@ def can_interrupt(executor: ExecutorCapabilities, task: Any) -> bool:
 
 
 class GreenPoolProxy:
-    """A gevent or eventlet pool whose `terminate_job` returns at once. eventlet's own waits for the task to end."""
+    """A gevent or eventlet pool whose `terminate_job` does not wait for the task to end, as eventlet's would."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
