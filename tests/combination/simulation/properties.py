@@ -27,6 +27,8 @@ PAUSE_TAKES_S = 2.1
 _LATENCY_S = 0.08
 #: The length of a resumable call's loop.
 ITEMS = 4
+#: The size of the group that a resumable call waits for.
+CHILDREN = 2
 KEY_PAUSE_S = 3.0
 _FINAL_RESULTS = ("SUCCESS", "FAILURE", "REVOKED", "IGNORED")
 #: Something waits for these calls by their own id, so they are never merged.
@@ -176,6 +178,7 @@ def check_counts(history: History, seen: Observation) -> Iterator[str]:
         scenario.has("expires") or any(c.is_targeted for c in history.calls)
     ):
         most = len(history.calls)  # without results, the model cannot tell when these calls end
+    most += CHILDREN * sum(bool(call.runs) and call.send.resumes == "calls" for call in unfinished)
     if not least <= sum(seen.pending.values()) <= most:
         yield f"count: {_names(unfinished)} are unfinished at {SCHEDULER.now:.3f}, but {seen.pending} is reported."
 

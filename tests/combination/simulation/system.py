@@ -428,6 +428,13 @@ class Node:
         ]
         return {note["owner"] for note in notes if note["kind"] == "call"}
 
+    def describe_limits(self) -> Iterator[str]:
+        context = get_flow_control(self.app).context
+        for limit in context.permits.active_limit_names(context.names.prefix, 100):
+            holders = context.permits.running_and_reserved_tickets(limit)
+            parked = [item.ticket for item in context.permits.first_parked_messages(limit, 100)]
+            yield f"{limit} is held by {holders}, and blocks {parked}"
+
     def count_pending(self) -> dict[str, int]:
         """Return the counts that `celeriac queues` shows."""
         [report] = [

@@ -283,7 +283,7 @@ class World:
             raise
 
     def _call_children(self, run: Run, padding: str | None) -> None:
-        values = [[run.calls[0].number, position, padding] for position in range(2)]
+        values = [[run.calls[0].number, position, padding] for position in range(properties.CHILDREN)]
         children = group(current_task.app.tasks["child"].s(value) for value in values)
         # An operator may have cancelled or purged a child.
         with suppress(CallError) if self.history.scenario.has_removals else nullcontext():
@@ -610,6 +610,8 @@ class World:
             if not unfinished or SCHEDULER.now >= deadline:
                 break
             interval_s = min(interval_s * 1.5, 8.0)
+        for line in self._observer.describe_limits() if unfinished else ():
+            self.history.note(line)
         self.history.violations += [*unfinished, *properties.check_runs(self.history)]
         has_left_streams = self._deployment.store == "redis-broker" and self._deployment.broker_number > 1
         if self.history.scenario.has_streams and not unfinished and not has_left_streams:
