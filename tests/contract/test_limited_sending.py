@@ -293,6 +293,22 @@ def test_a_repeated_idempotency_key_neither_runs_nor_holds_up_its_limit(make_sho
     assert steps(shop) == []
 
 
+@pytest.mark.parametrize("names", ["repeated other repeated", "other repeated - repeated"])
+def test_a_repeated_send_runs_once_if_only_one_copy_is_parked(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, names: str
+) -> None:
+    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 0)
+    monkeypatch.setattr("celeriac.flow.permits.direct.DirectRoute.accepts", lambda *_: False)
+    shop, ran = make_shop(Policy(concurrency=2)), []
+    shop.a.delay("busy")
+    for name in names.split():
+        if name == "-":
+            ran += step(shop) + step(shop)
+        else:
+            shop.a.apply_async((name,), headers={wire.ONCE: wire.SEND_ONCE + name})
+    assert sorted(ran + step(shop) + step(shop)) == ["busy", "other", "repeated"]
+
+
 @direct_only
 def test_a_released_task_keeps_its_headers_and_priority(make_shop: MakeShop) -> None:
     shop, note = make_shop(ONE), {"text": "é\0", "date": datetime(2030, 1, 1, tzinfo=UTC)}

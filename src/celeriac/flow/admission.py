@@ -41,7 +41,7 @@ from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, HeldCall, Publication
 from celeriac.publish.batching import body_bytes
 from celeriac.stores import REDIS_SCHEMES
@@ -272,7 +272,10 @@ class FlowAdmission:
 
     def _park(self, routing: ReadyAndBlockedMessages, publication: Publication) -> None:
         messages = [message for message, _ in routing.blocked]
-        blocked = [item._replace(message=with_deduplication_key(item.message)) for item in routing.blocked]
+        blocked = [
+            BlockedMessage(with_deduplication_key(message, wire.PARKED_ONCE), limit)
+            for message, limit in routing.blocked
+        ]
         is_new = not any(message.is_repeat for message in messages)
         # Only the write may put the messages in doubt. A batch has a key of its own, so its calls would run twice.
         park = partial(self._dispatcher.store_blocked_messages, blocked, is_new=is_new)

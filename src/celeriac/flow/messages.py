@@ -29,14 +29,14 @@ def has_foreign_ticket(message: TaskMessage) -> bool:
     return not (message.ticket in (message.calls or ()) and (message.retries or message.blocked))
 
 
-def with_deduplication_key(message: TaskMessage) -> TaskMessage:
+def with_deduplication_key(message: TaskMessage, prefix: str = wire.HELD_ONCE) -> TaskMessage:
     """Return a message with a key by which the broker recognizes a repeated hand-off.
 
     The key also marks the message as accepted work, which a full queue or a full Redis does not refuse.
     """
     message = message.copy()
     if not message.is_hand_off:
-        message.once = wire.HELD_ONCE + (message.once or uuid4().hex)
+        message.once = prefix + (message.once or uuid4().hex)
     return message
 
 

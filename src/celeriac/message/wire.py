@@ -24,6 +24,9 @@ ONCE = "celeriac-once"
 SEND_ONCE = "send:"
 #: The prefix of the idempotency keys of deferred tasks, which a full queue does not reject.
 HELD_ONCE = "held:"
+#: Put before the key of a send whose task is parked instead of published. Brokers compare keys without it, because
+#: another attempt at that send may have published the task.
+PARKED_ONCE = HELD_ONCE + "parked:"
 #: The prefixes of the idempotency keys of a `call`'s children, a chord's body and a scheduled run.
 CALL_ONCE, CHORD_ONCE, SCHEDULE_ONCE = "call:", "chord:", "schedule:"
 #: How long a broker keeps an idempotency key by default.
@@ -275,6 +278,11 @@ def child_id(key: str, position: int) -> str:
 def may_be_child_id(task_id: str) -> bool:
     """Return whether a task id is a UUID of version 5, like that of every child. Celery's own ids have version 4."""
     return task_id[13:15] == "-5"
+
+
+def stored_key(key: str) -> str:
+    """Return the form in which a broker stores an idempotency key."""
+    return key.removeprefix(PARKED_ONCE)
 
 
 def key_lifetime_s(key: str | None, keep_s: int) -> int:

@@ -89,7 +89,7 @@ def encode_message_columns_and_content(
     if row.due is not None:
         columns.deferred_by, columns.first_sent = deferral_reason_and_send_time(message["headers"])
     if row.once is not None:
-        columns.once = receipt_of_key(row.once, copy)
+        columns.once = receipt_of_key(wire.stored_key(row.once), copy)
         columns.once_s = wire.key_lifetime_s(row.once, keep_keys_s)
     return columns, row.envelope, body
 

@@ -10,7 +10,7 @@ from kombu.utils.json import dumps
 from msgspec.structs import replace
 
 from celeriac.message.keys import IdempotencyKey
-from celeriac.message.wire import KEEP_KEYS_S, pop_idempotency_key
+from celeriac.message.wire import KEEP_KEYS_S, pop_idempotency_key, stored_key
 from celeriac.plan.brokers import STOCK_REDIS
 
 #: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
@@ -36,7 +36,7 @@ def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
             ready = self._q_for_pri(queue, self._get_message_priority(message, reverse=False))
             # kombu does not add the global key prefix to EVAL's keys, so add it here.
             keys = [
-                f"{self.global_keyprefix}celeriac:once:{idempotency_key}",
+                f"{self.global_keyprefix}celeriac:once:{stored_key(str(idempotency_key))}",
                 f"{self.global_keyprefix}{ready}",
             ]
             keep_s = int(self.connection.client.transport_options.get("keep_keys", KEEP_KEYS_S))

@@ -198,11 +198,12 @@ class _SendScriptArguments:
 
     def add_message(self, message: EncodedMessage, keep_keys_s: int) -> None:
         names, queue, delay_s = self._names, message.queue, message.delay_s
+        once = None if message.once is None else wire.stored_key(message.once)
         self.arguments += (
             self._add_key_and_get_index(names.ready_list_key(queue, message.priority)),
             0 if delay_s is None else self._add_key_and_get_index(names.delayed_set_key(queue)),
             0 if delay_s is None else delay_ms(delay_s),
-            0 if message.once is None else self._add_key_and_get_index(names.dedup_key(queue, message.once)),
+            0 if once is None else self._add_key_and_get_index(names.dedup_key(queue, once)),
             wire.key_lifetime_s(message.once, keep_keys_s),
             message.max_length or 0,
             0 if message.max_length is None else self._add_queue_keys_and_get_index(queue),

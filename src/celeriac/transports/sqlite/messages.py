@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from celeriac.message.wire import KEEP_KEYS_S
+from celeriac.message.wire import KEEP_KEYS_S, stored_key
 from celeriac.transports.message_rows import NewMessageRow, StoredMessageRow, to_dead_letter
 from celeriac.transports.sending import queue_full_error
 from celeriac.transports.sqlite import queues
@@ -42,7 +42,9 @@ def insert_message(
         queues.declare_queue(db, row.queue, now=row.sent)
     elif is_new_work and bounds.max_length is not None and bounds.length >= bounds.max_length:
         raise queue_full_error(row.queue, bounds.length, bounds.max_length)
-    if row.once is not None and not _insert_dedup_key_if_new(db, row.once, row.sent + keep_keys_s):
+    if row.once is not None and not _insert_dedup_key_if_new(
+        db, stored_key(row.once), row.sent + keep_keys_s
+    ):
         return False
     db.execute(
         "INSERT INTO messages (queue, priority, due, expires, sent, task_id, task, envelope, body)"
