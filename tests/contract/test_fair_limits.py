@@ -25,7 +25,7 @@ from celeriac.errors import AppError, CoordinationUnavailable, FlowError, Letter
 from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.plan import SharedLimit
 from celeriac.publish import publisher
-from celeriac.records import DeadLetterStore
+from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from servers.failing import failing
 from servers.messages import take_all
@@ -249,6 +249,18 @@ def test_an_ordered_key_waits_until_its_dead_letter_is_resolved(stopped, action,
     assert getattr(stopped.operator, action)(letter).done
     assert stopped.run() == expected
     assert stopped.flow.context.permits.count_active_limits() == 0
+
+
+def test_the_replay_of_a_call_that_never_had_its_turn_waits_for_the_earlier_letter(stopped):
+    earlier = stopped.letter()
+    stopped.send("a4", after=[stopped.app.AsyncResult(stopped.ids["a1"])])
+    assert stopped.run() == ""
+    stopped.letters.record_queued_letters()
+    [later] = set(stopped.letters.matching(LetterFilter(states=("waiting",)))) - {earlier}
+    assert stopped.operator.replay(later).done
+    assert stopped.run() == ""
+    assert stopped.operator.replay(earlier).done
+    assert stopped.run() == "a1 a2 a3 a4"
 
 
 class Killed(BaseException):

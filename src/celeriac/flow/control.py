@@ -177,7 +177,9 @@ class FlowControl:
         policy = self.context.policy_for_task(message.name)
         limits = self.rules.permit_limits_for(policy, message)
         names = dict.fromkeys([*message.reserved, *(limit.name for limit in limits)])
-        if ending == "dead" and (ordered := self.rules.ordered_limit_for(policy, message)):
+        # A call whose dependency has failed never had its turn, so its replay must wait for one.
+        holds_key = ending == "dead" and not message.fails_as_unmet
+        if holds_key and (ordered := self.rules.ordered_limit_for(policy, message)):
             request = self.rules.permit_request(message, ordered, message.position_us)
             self.holds.add(wire.letter_id(message.id, message.generation), request)
             del names[ordered.name]
