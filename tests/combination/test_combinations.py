@@ -202,6 +202,11 @@ def test_replay_of_a_task_whose_dependency_failed_waits_for_its_limit(simulate):
 
 
 @pytest.mark.full
+def test_seeds_that_have_found_faults_keep_the_guarantees(simulate):
+    assert_no_violations("redis", simulate("redis", 1029, 1216, 1227, 1300, 1306, 1475, 1507, 1537, 1615))
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("store", STORES)
 def test_a_fault_does_not_change_the_order_of_an_ordered_key(simulate, store):
     reports = faults_at_hand_offs(simulate, store, "ordered", is_exhaustive=False)

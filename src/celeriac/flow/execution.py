@@ -124,14 +124,8 @@ class TaskRunLimitEnforcer:
         refusal: NotNow | None = None
         try:
             self._raise_if_waiting_or_paused(run)
-            if (
-                is_unique
-                and duplicate_rule_from_policy(policy).on_conflict == "replace"
-                and (policy.rate or policy.rates or policy.limit)
-            ):
-                self._unique.raise_if_superseded(
-                    message, starts=False
-                )  # An outdated message must not use up the rate.
+            if is_unique and _must_check_for_newer_call_first(run):
+                self._unique.raise_if_superseded(message, starts=False)
             self._acquire_permits(run, held)
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
@@ -291,13 +285,15 @@ class TaskRunLimitEnforcer:
         wait = refusal.wait if refusal else timedelta()
         if isinstance(refusal, Suspension):
             wait += refusal.parked_for
-        for limit, permit in permits:
+        for index, (limit, permit) in enumerate(permits):
             self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind not in ("limit", "limit_rate") or run.is_waiting_for_shared_rate
             if isinstance(refusal, Suspension):
-                # Only a limit of one promises order. Any other would be idle while the task sleeps.
-                stays_reserved = limit.capacity == 1 or (stays_reserved and not wait)
+                # Only a limit of one promises order, and the task needs the limits before it to get back there.
+                # Any other would be idle while the task sleeps.
+                leads_to_one = any(later.capacity == 1 for later, _ in permits[index:])
+                stays_reserved = leads_to_one or (stays_reserved and not wait)
             reserve_for = timedelta()
             keeps_turn = run.is_requeued and run.acks_late and limit.capacity == 1
             keeps_turn = keeps_turn or (run.has_failed and permit.run.endswith(ORDERED_RUN))
@@ -311,6 +307,14 @@ class TaskRunLimitEnforcer:
             unused = [name for name in unused if name != ordered.name]
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
+
+
+def _must_check_for_newer_call_first(run: _RunAttempt) -> bool:
+    """Return whether an outdated message would use up a rate, or could not be parked because it has expired."""
+    if run.expires_in == timedelta():
+        return True
+    is_replaceable = duplicate_rule_from_policy(run.policy).on_conflict == "replace"
+    return is_replaceable and bool(run.policy.rate or run.policy.rates or run.policy.limit)
 
 
 def _is_requeued_after(error: BaseException) -> bool:

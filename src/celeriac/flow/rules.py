@@ -81,9 +81,18 @@ class TaskLimitResolver:
 
     def is_ordered(self, family: str) -> bool:
         """Return whether the limits of a task or an entry under `[tasks]` are `ordered`."""
+        return any(policy.ordered for policy in self._policies_of(family))
+
+    def may_follow_another_limit(self, kind: str, family: str) -> bool:
+        """Return whether tasks may have to pass another limit before they get to one of this kind and family."""
+        if kind == "task":
+            return any(policy.unique for policy in self._policies_of(family))
+        return kind != "equal"
+
+    def _policies_of(self, family: str) -> tuple[Policy, Policy]:
         name = family.removesuffix("=")
         policy = self._context.policy_for_task(name)
-        return bool(policy.ordered or self._plan.tasks.get(name, policy).ordered)
+        return policy, self._plan.tasks.get(name, policy)
 
     def uniqueness_limit_for(self, policy: Policy, message: TaskMessage) -> list[PermitQueueSpec]:
         """Return the limit that makes duplicate calls of a unique task run one at a time."""

@@ -87,5 +87,8 @@ def _hand_off_key(message: TaskMessage, queue: str | None) -> str:
     """
     if message.place is None:
         return wire.HELD_ONCE + uuid4().hex
-    counters = map(message.headers.get, wire.COUNTERS)
+    counters = [message.headers.get(name) for name in wire.COUNTERS]
+    if message.resume is not None and message.resume.suspensions:
+        # Two copies of a task become one when it is suspended. The other copy may have been deferred more often.
+        counters.append(message.resume.suspensions)
     return wire.HELD_ONCE + short_sha256_digest(repr([message.id, message.retries, queue, *counters]))

@@ -390,8 +390,9 @@ class Request(compat.Request):
             return False
         # A resumable task expires only until its first start. Its later messages have no expiry time.
         is_redelivered = self.delivery_info["deliveries"] or self.delivery_info.get("redelivered")
-        if is_redelivered and message.has_expired and has_started(get_flow_control(self.app), message):
-            return False
+        may_have_started = is_redelivered or message.deferrals
+        if may_have_started and message.has_expired and has_started(get_flow_control(self.app), message):
+            self.expires = self.request_dict["expires"] = None
         return super().maybe_expire()
 
     # What `finish` needs.

@@ -275,7 +275,9 @@ class BlockedTaskSweeper:
             return _SweepResult(dispatch())
         if due.overdue_s is None:
             delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
-            return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
+            may_be_deadlocked = self._rules.may_follow_another_limit(kind, family)
+            handoffs = self._break_deadlock(due.limit) if may_be_deadlocked else []
+            return self._result_with_postponed_sweep(delay)._replace(handoffs=handoffs + dispatch())
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
         is_late = is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0)
         if is_late or (
@@ -285,6 +287,21 @@ class BlockedTaskSweeper:
                 min(max(timedelta(seconds=due.overdue_s), RESEND_AFTER), _MAX_DELAY)
             )
         return _SweepResult(dispatch(expire=True))
+
+    def _break_deadlock(self, limit: str) -> list[ParkedMessage]:
+        """Cancel the reservation of a task that is parked at an earlier limit, and return the hand-offs.
+
+        A late release, a second copy of the task or a worker of 0.4 can leave one. In the last limit of a deadlock,
+        every reservation is of this kind, so it is enough to check one.
+        """
+        permits = self._context.permits
+        tickets = permits.running_and_reserved_tickets(limit)
+        found = permits.find_parked_task(tickets[-1]) if tickets else None
+        if found is None or found[0].limit == limit:
+            return []
+        return self._dispatcher.cancel_later_reservations(
+            decode_stored_message(found[0].message), found[0].limit
+        )
 
     def _is_overdue_for_dead_letter(self, due: LimitDueForSweep) -> bool:
         """Return whether an expired reservation is that of a dead letter, whose replay may not have been sent."""

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Container, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import dropwhile
 from typing import NamedTuple
 
 from celeriac.compat.python import cached_property
@@ -116,7 +117,7 @@ class PermitDispatcher:
 
         Args:
             sources: For messages that are being handed off, the limit that each has just passed.
-            full: The limits that are assumed to have no free permit.
+            full: The limits that are assumed to have no free permit for a new task.
             uses_gates: Whether to leave limits to the broker where it can apply them. Such messages count as ready.
             confirm_within: If not zero, the reservations are provisional for this long.
 
@@ -137,7 +138,9 @@ class PermitDispatcher:
             for index, limits in enumerate(remaining):
                 if limits:
                     limit = limits.pop(0)
-                    ttl = timedelta() if limit.name in full else reservation_ttl(limit.kind)
+                    # A task that comes back may have a reservation, which parking would take from it.
+                    is_full = limit.name in full and not messages[index].is_repeat
+                    ttl = timedelta() if is_full else reservation_ttl(limit.kind)
                     requests_by_ttl[ttl].append((index, limit))
             for ttl, indexed_limits in requests_by_ttl.items():
                 requests = [self._request(messages[index], limit) for index, limit in indexed_limits]
@@ -202,6 +205,9 @@ class PermitDispatcher:
     ) -> list[ParkedMessage]:
         """Do the first half of `park_blocked_messages`, after which the messages are safe."""
         handoffs: list[ParkedMessage] = []
+        for message, limit in blocked:
+            if message.is_repeat and limit.kind in PERMIT_KINDS:
+                handoffs += self.cancel_later_reservations(message, limit.name)
         unparked = [
             BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
             for message, limit in blocked
@@ -222,6 +228,17 @@ class PermitDispatcher:
                 ticket = ticket_of(message)
                 message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")
         return handoffs
+
+    def cancel_later_reservations(self, message: TaskMessage, blocked_at: str) -> list[ParkedMessage]:
+        """Cancel a blocked task's reservations in the limits after `blocked_at`, and return the hand-offs.
+
+        It can have kept them from an earlier run. If a task that has passed `blocked_at` were waiting for one of them,
+        neither task could continue.
+        """
+        policy = self._context.policy_for_task(message.name)
+        names = [each.name for each in self._rules.permit_limits_for(policy, message)]
+        later = list(dropwhile(blocked_at.__ne__, names))[1:]
+        return self._cancel_stored_reservations(message, later, None)
 
     def release_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
         """Do the second half of `park_blocked_messages`. Failures are logged and left to the sweeper."""

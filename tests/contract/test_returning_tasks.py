@@ -1,0 +1,146 @@
+"""A task that comes back after a suspension, a deferral or a redelivery neither deadlocks, loops nor gets lost."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+import celeriac
+from celeriac import Operator, Policy, Unique
+from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.errors import NotNow
+from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.message import TaskMessage
+from celeriac.plan import SharedLimit
+from servers.shop import Shop
+from servers.waiting import eventually
+
+LONG_AGO = "2020-01-01T00:00:00+00:00"
+
+
+@pytest.fixture
+def shop(tmp_path, coordination_url):
+    with closing(Shop(tmp_path, coordination_url, limits={"api": SharedLimit(concurrency=1)})) as shop:
+        yield shop
+
+
+def suspend_first_call(shop, **policy):
+    """Return a task whose first call is waiting for an event, and holds the shared limit."""
+
+    @shop.task(policy=Policy(limit="api", key="key", **policy))
+    def work(name, key="acme"):
+        if name == "first":
+            celeriac.receive("approval", key=7, timeout="1h")
+        shop.note(name)
+
+    work.delay("first")
+    shop.drain()
+    return work
+
+
+def test_a_suspended_task_keeps_the_limits_that_lead_to_its_limit_of_one(shop):
+    work = suspend_first_call(shop, concurrency=2)
+    work.delay("second"), work.delay("third")
+    shop.tell()
+    assert shop.ran == ["first", "second", "third"]
+
+
+def block_behind_new_limit(shop):
+    work = suspend_first_call(shop)
+    Operator(shop.app).set_limit("api", key="acme", concurrency=1)
+    shop.flow.steering.refresh()
+    work.delay("second")
+    shop.tell()
+
+
+def test_a_task_that_is_blocked_at_an_earlier_limit_gives_up_its_later_one(shop):
+    block_behind_new_limit(shop)
+    assert shop.ran == ["second", "first"]
+
+
+def test_the_sweeper_breaks_a_deadlock_of_two_limits(shop):
+    with patch.object(PermitDispatcher, "cancel_later_reservations", return_value=[]):
+        block_behind_new_limit(shop)
+    assert shop.ran == []
+    limit, permits = "shop/limit/api", shop.flow.context.permits
+    [ticket] = permits.running_and_reserved_tickets(limit)
+    permits.reserve_permits([ConcurrencyPermitRequest(limit, 1, ticket, 0)], timedelta(milliseconds=1))
+    permits.release_next_parked_tasks(limit)
+    eventually(lambda: permits.limits_due_for_sweep([limit], 1))
+    shop.flow.rules.fair_limits.add(limit)  # Its reservations do not simply expire.
+    shop.flow.sweeper.sweep_due_limits()
+    shop.drain()
+    assert shop.ran == ["second", "first"]
+
+
+def test_a_deferred_task_keeps_its_reservation_in_a_limit_that_was_just_full(shop):
+    work = shop.task(lambda: None, policy=Policy(concurrency=1))
+    work.delay(), work.delay()
+    message = TaskMessage(headers=shop.fetch().headers)
+    message.deferrals = 1
+    assert shop.flow.dispatcher.reserve_permits_and_route([message], full=message.reserved).ready == [message]
+
+
+def test_a_task_continues_although_its_copy_was_deferred_more_often(shop):
+    refusals = []
+
+    @shop.task(policy=Policy(concurrency=5))
+    def work():
+        if refusals:
+            raise refusals.pop()
+        celeriac.sleep("settle", "1h")
+        shop.note("done")
+
+    work.delay()
+    first = shop.fetch()
+    shop.send_copy(first)
+    refusals += [NotNow("FLOW-012", "busy", wait=timedelta()) for _ in range(2)]
+    for _ in range(2):
+        shop.deliver()
+    shop.deliver(first)
+    shop.drain()
+    shop.wake()
+    refusals.append(NotNow("FLOW-012", "busy", wait=timedelta()))
+    shop.drain()
+    assert shop.ran == ["done"]
+
+
+def test_a_started_task_is_blocked_like_any_other_after_its_expiry_time(shop):
+    @shop.task(policy=Policy(concurrency=1))
+    def work():
+        celeriac.sleep("settle", "1h")
+
+    work.apply_async(expires=3600)
+    message = shop.fetch()
+    shop.send_copy(message)
+    shop.deliver(message)
+    shop.flow.context.permits.acquire(
+        ConcurrencyPermitRequest("shop/task/work", 1, "other", 0), "run", timedelta(minutes=1)
+    )
+    copy = shop.fetch()
+    copy.headers["expires"], copy.delivery_info["deliveries"] = LONG_AGO, 1
+    shop.deliver(copy)
+    assert shop.drain() == 0
+    assert shop.flow.is_task_blocked(copy.headers["id"])
+
+
+def test_an_expired_message_makes_way_for_its_replacement_while_its_limit_is_full(shop):
+    @shop.task(policy=Policy(key="key", concurrency=1, unique=Unique(on_conflict="replace")))
+    def work(name, key="acme"):
+        shop.note(name)
+
+    work.apply_async(("old",), expires=3600), work.delay("new")
+    permits = shop.flow.context.permits
+    other = permits.acquire(
+        ConcurrencyPermitRequest("shop/task/work=acme", 1, "other", 0), "run", timedelta(minutes=1)
+    )
+    old = shop.fetch()
+    old.headers["expires"] = LONG_AGO
+    shop.deliver(old)
+    shop.drain()
+    shop.flow.dispatcher.release_permits([other.permit], timedelta())
+    shop.drain()
+    assert shop.ran == ["new"]
