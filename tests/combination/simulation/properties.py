@@ -77,6 +77,12 @@ def _may_die(history: History, call: Call) -> bool:
             and any(_is_forgotten(each, call.sent_at) for each in call.needs)
         )
         or (call.send.task == "work" and "remove task" in history.actions)
+        # An unknown task becomes a dead letter if the broker does not accept its postponed message.
+        or (
+            call.send.task == "work"
+            and history.scenario.old_workers > 0
+            and "broker outage" in history.faults
+        )
         # `replace()` and `retry()` raise in the task if they cannot publish.
         or (bool(call.runs) and bool(history.faults))
     )
