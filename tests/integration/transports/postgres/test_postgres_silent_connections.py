@@ -71,6 +71,36 @@ def test_next_connection_releases_the_locks_of_a_silent_one(
     engine.dispose()
 
 
+@pytest.mark.parametrize("application", ["celeriac", "shop"])
+def test_blocked_process_ends_only_a_celeriac_writer_that_has_frozen_in_a_pipeline(
+    postgres_url: str, observer, monkeypatch, application: str
+) -> None:
+    monkeypatch.setattr(postgres_connection, "_STALLED_AFTER_S", 0.1)
+    with (
+        closing(open_coordination(postgres_url)) as store,
+        closing(psycopg.connect(postgres_url, application_name=application)) as frozen,
+    ):
+        store.release(store.acquire("beat", "frozen", MINUTE))
+        [(table,)] = observer.execute(
+            "SELECT oid::regclass::text FROM pg_class WHERE relname = 'celeriac_leases'"
+        )
+        lock = f"SELECT FROM {table} FOR SHARE"
+        frozen.pgconn.enter_pipeline_mode()
+        for statement in ("BEGIN", "SET idle_in_transaction_session_timeout = 100", lock):
+            frozen.pgconn.send_query_params(statement.encode(), None)
+        frozen.pgconn.flush()
+        stalled = "SELECT FROM pg_stat_activity WHERE query = %s AND state_change < now() - interval '0.2s'"
+        eventually(lambda: observer.execute(stalled, (lock,)).rowcount)
+
+        with pytest.raises(CoordinationUnavailable), deadline(0.2):
+            store.acquire("beat", "standby", MINUTE)
+        if application == "celeriac":
+            assert store.acquire("beat", "standby", MINUTE)
+        else:
+            assert store.claim("unrelated", "standby", MINUTE)
+            assert observer.execute(stalled, (lock,)).rowcount
+
+
 def test_request_that_arrives_after_a_reconnection_is_not_run(link: NetworkLink, observer) -> None:
     observer.execute("CREATE TABLE requests (number int)")
     url = parse_url(link.url)
