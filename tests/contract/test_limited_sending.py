@@ -310,6 +310,20 @@ def test_a_repeated_send_runs_once_if_only_one_copy_is_parked(
 
 
 @direct_only
+@pytest.mark.parametrize("is_fair", [False, True])
+def test_a_parked_task_survives_a_repeated_send_through_a_gate(make_shop: MakeShop, is_fair: bool) -> None:
+    shop = make_shop(Policy(limit="api", key="key"), limits={"api": SharedLimit(concurrency=1, fair=is_fair)})
+    shop.a.delay("busy")
+    with patch("celeriac.flow.permits.direct.DirectRoute.accepts", return_value=False):
+        shop.a.apply_async(("repeated",), headers={wire.ONCE: wire.SEND_ONCE + "key"}, task_id="repeated")
+    stored, _ = shop.flow.store.permits.find_parked_task("repeated")
+    repeat = decode_stored_message(stored.message)
+    repeat.once = wire.SEND_ONCE + "key"
+    make_stored_message_sender(shop.app)([repeat])
+    assert step(shop) + step(shop) + step(shop) == ["busy", "repeated"]
+
+
+@direct_only
 def test_a_released_task_keeps_its_headers_and_priority(make_shop: MakeShop) -> None:
     shop, note = make_shop(ONE), {"text": "é\0", "date": datetime(2030, 1, 1, tzinfo=UTC)}
     for number, task_id in enumerate(send(shop, 3, priority=7, headers={"note": note}, compression="gzip")):

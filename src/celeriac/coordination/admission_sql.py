@@ -82,11 +82,13 @@ class PermitAdmission:
         tickets = [entry.applicant.ticket for entry in entries]
         stored_rows: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
         stored_messages: dict[tuple[str, str], bytes] = {}
+        taken_turns: dict[tuple[str, str], dict[str, Any]] = {}
         for ticket, name, position, origin, group, until, message in self._connection.execute(
             _FIND_STORED_MESSAGES, {"tickets": tickets}
         ):
             stored_rows[ticket].append((name, place_of_row(position, origin), group, until))
             stored_messages[name, ticket] = bytes(message)
+            taken_turns[name, ticket] = {"place": position, "run": origin}
         conflicts, turns = [], Turns(self._connection)
         rows: dict[str, dict[str, dict[str, Any]]] = defaultdict(dict)
         for index, (request, group, message, sweep_after, marker) in enumerate(entries):
@@ -98,15 +100,14 @@ class PermitAdmission:
             if is_elsewhere or marker not in stored_messages.get((name, ticket), marker):
                 conflicts.append(index)
                 continue
-            limit, position = self._locked[name], request.position
-            if request.key:
-                if same in stored_rows[ticket]:
-                    continue  # It keeps the turn that it has.
-                position = turns.take(request, limit.now, had_turn=ticket in limit.reserved)
+            limit, turn = self._locked[name], {"place": request.position, "run": encode_origin(request)}
+            if request.key and same in stored_rows[ticket]:
+                turn = taken_turns[name, ticket]
+            elif request.key:
+                turn["place"] = turns.take(request, limit.now, had_turn=ticket in limit.reserved)
             stored_rows[ticket].append(same)
-            stored_messages[name, ticket] = message
-            row = {"place": position, "run": encode_origin(request), "message": message, "task_group": group}
-            rows[name][ticket] = {"who": ticket, **row}
+            stored_messages[name, ticket], taken_turns[name, ticket] = message, turn
+            rows[name][ticket] = {"who": ticket, "message": message, "task_group": group, **turn}
             if len(rows[name]) == 1 and limit.is_unused():
                 limit.schedule_sweep_at(limit.now + sweep_after.total_seconds())
             limit.schedule_sweep_within(sweep_after)

@@ -29,13 +29,17 @@ def has_foreign_ticket(message: TaskMessage) -> bool:
     return not (message.ticket in (message.calls or ()) and (message.retries or message.blocked))
 
 
-def with_deduplication_key(message: TaskMessage, prefix: str = wire.HELD_ONCE) -> TaskMessage:
+def with_deduplication_key(message: TaskMessage, *, is_key_unused: bool = False) -> TaskMessage:
     """Return a message with a key by which the broker recognizes a repeated hand-off.
 
     The key also marks the message as accepted work, which a full queue or a full Redis does not refuse.
+
+    Args:
+        is_key_unused: Whether this attempt at a send does not pass the message's own key to the broker.
     """
     message = message.copy()
     if not message.is_hand_off:
+        prefix = wire.PARKED_ONCE if is_key_unused and message.once else wire.HELD_ONCE
         message.once = prefix + (message.once or uuid4().hex)
     return message
 
