@@ -17,6 +17,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TypeVar
+from uuid import uuid4
 
 from celeriac.coordination.permits import ParkedMessage, Reservation
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
@@ -41,7 +42,7 @@ from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE, CallMerged, HeldCall, Publication
 from celeriac.publish.batching import body_bytes
 from celeriac.stores import REDIS_SCHEMES
@@ -113,10 +114,15 @@ class FlowAdmission:
         if is_unsent is None or message.after or not self._is_store_visible_to_workers([message]):
             return None
         request = partial(self._unique.request_claim, message.copy(), is_unsent, self._deadline_s / 4)
+        was_skipping = self._runner.is_skipping
         try:
             decision = self._run_before_publishing(request, give_up_at)
         except Exception as error:  # The result backend is involved too. Duplicates still run one at a time.
             emit("flow", "limit.blind", task=message.name, error=str(error))
+            is_in_doubt = isinstance(error, CoordinationError) and not was_skipping
+            if is_in_doubt and self._unique.may_give_id_to_newer_calls(message):
+                # The store may have recorded the id, and their callers would then get this call's result.
+                return _move_to_task(message, str(uuid4()))
             return None
         return _apply_decision(decision, message)
 
@@ -273,7 +279,7 @@ class FlowAdmission:
     def _park(self, routing: ReadyAndBlockedMessages, publication: Publication) -> None:
         messages = [message for message, _ in routing.blocked]
         blocked = [
-            BlockedMessage(with_deduplication_key(message, wire.PARKED_ONCE), limit)
+            BlockedMessage(with_deduplication_key(message, is_key_unused=True), limit)
             for message, limit in routing.blocked
         ]
         is_new = not any(message.is_repeat for message in messages)
@@ -445,8 +451,10 @@ def _apply_decision(decision: DuplicateCallDecision, message: TaskMessage) -> Ca
     message.revision = revision
     if message.due_at > not_after:
         message.headers["eta"] = datetime.fromtimestamp(not_after, UTC).isoformat()
-    if task_id == message.id:
-        return None
+    return None if task_id == message.id else _move_to_task(message, task_id)
+
+
+def _move_to_task(message: TaskMessage, task_id: str) -> CallMerged:
     call = TaskMessage(headers=message.headers)
     message.change_id(task_id)
     message.ticket, call.merged_into = permit_ticket_of_task_id(task_id), task_id

@@ -71,17 +71,8 @@ def test_a_caller_does_not_get_the_result_of_a_duplicate_that_was_sent_in_an_out
     with failing(UniquenessClaimStore, "request_claim", OUTAGE, loses_reply=True):
         unsure = shop.a.delay("unsure")
     newest = shop.a.delay("newest")
-    assert newest.id == unsure.id
-    assert shop.work(newest.ready) == ["first", "newest"]
-
-
-def test_a_call_does_not_get_the_id_of_a_duplicate_that_has_overtaken_the_claim(make_shop: MakeShop) -> None:
-    shop = make_shop(AGAIN)
-    shop.a.apply_async(("first",), countdown=3600)
-    with failing(UniquenessClaimStore, "request_claim", OUTAGE, loses_reply=True):
-        unsure = shop.a.delay("unsure")
-    assert shop.work(unsure.ready) == ["unsure"]
-    assert shop.a.delay("newest").id != unsure.id
+    assert newest.id != unsure.id
+    assert shop.work(lambda: newest.ready() and unsure.ready())[-1] == "newest"
 
 
 def test_a_duplicate_runs_if_the_claim_ends_just_before_it_is_held(

@@ -115,8 +115,8 @@ class UniquenessClaim(msgspec.Struct, frozen=True, omit_defaults=True):
     ends_at: float = 0.0
 
     def next_revision(self, task_id: str) -> int:
-        """Return a revision that is newer than every known one of a task, and than a message without a claim."""
-        known = (self.edition, self.issued) if task_id == self.task_id else (0,)
+        """Return a revision that is newer than every known one of a task."""
+        known = (self.edition, self.issued) if task_id == self.task_id else (-1,)
         return max(*known, self.held.get(task_id, DeferredDuplicateCall(-1, b"")).edition) + 1
 
 
@@ -352,11 +352,6 @@ class UniquenessClaimStore:
         def compute_claim_update(  # noqa: PLR0911
             claim: UniquenessClaim | None,
         ) -> tuple[UniquenessClaim | None, ShouldRunDecision]:
-            if claim is not None and claim.next_id == task_id:
-                # Its sender published it during an outage, without knowing that later calls would get its id.
-                if task_id in claim.held:
-                    return claim, ShouldRunDecision(False)
-                claim = replace(claim, next_id="")
             if claim is None or claim.task_id != task_id or (revision is None and not claim.is_exclusive):
                 is_outdated = revision is not None and revision < self.oldest_runnable_revision(task_id)
                 return claim, ShouldRunDecision(

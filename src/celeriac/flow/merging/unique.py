@@ -148,6 +148,10 @@ class UniqueTaskCoordinator:
                 return decision._replace(not_after=decision.not_after - offset_s)
             self._end_claim_of_lost_task(name, rule, decision.task_id)
 
+    def may_give_id_to_newer_calls(self, message: TaskMessage) -> bool:
+        """Return whether a claim can let calls with other arguments run under a new call's task id."""
+        return message.merge is not None and self._claim_name_and_rule(message)[1].newest_wins
+
     def store_duplicate_call_in_claim(self, message: TaskMessage) -> StoredDuplicate | None:
         """Store a call in its claim. Return None if it is too late for the task whose id the message has."""
         name, rule = self._claim_name_and_rule(message)
