@@ -9,14 +9,15 @@ from unittest.mock import patch
 import pytest
 
 import celeriac
-from celeriac import Operator, Policy, Unique
-from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac import Operator, Policy, Retry, Unique
+from celeriac.coordination.permits import ConcurrencyPermitRequest, LimitDueForSweep
 from celeriac.errors import NotNow
+from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.flow.key_names import ParkedTaskGroup
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.message import TaskMessage
 from celeriac.plan import SharedLimit
 from servers.shop import Shop
-from servers.waiting import eventually
 
 LONG_AGO = "2020-01-01T00:00:00+00:00"
 
@@ -28,9 +29,9 @@ def shop(tmp_path, coordination_url):
 
 
 def suspend_first_call(shop, **policy):
-    """Return a task whose first call is waiting for an event, and holds the shared limit."""
+    """Return a task whose first call is waiting for an event, and keeps its limit of one."""
 
-    @shop.task(policy=Policy(limit="api", key="key", **policy))
+    @shop.task(policy=Policy(key="key", **({"limit": "api"} | policy)))
     def work(name, key="acme"):
         if name == "first":
             celeriac.receive("approval", key=7, timeout="1h")
@@ -65,15 +66,66 @@ def test_the_sweeper_breaks_a_deadlock_of_two_limits(shop):
     with patch.object(PermitDispatcher, "cancel_later_reservations", return_value=[]):
         block_behind_new_limit(shop)
     assert shop.ran == []
-    limit, permits = "shop/limit/api", shop.flow.context.permits
-    [ticket] = permits.running_and_reserved_tickets(limit)
-    permits.reserve_permits([ConcurrencyPermitRequest(limit, 1, ticket, 0)], timedelta(milliseconds=1))
-    permits.release_next_parked_tasks(limit)
-    eventually(lambda: permits.limits_due_for_sweep([limit], 1))
-    shop.flow.rules.fair_limits.add(limit)  # Its reservations do not simply expire.
-    shop.flow.sweeper.sweep_due_limits()
+    group = shop.flow.context.names.parked_group_label(ParkedTaskGroup("limit", "api", "default"))
+    due = LimitDueForSweep("shop/limit/api", group, first_place=1, has_work=False, overdue_s=None)
+    with patch.object(type(shop.flow.context.permits), "limits_due_for_sweep", return_value=[due]):
+        shop.flow.sweeper.sweep_due_limits()
     shop.drain()
     assert shop.ran == ["second", "first"]
+
+
+@pytest.mark.parametrize("policy", [{"limit": "api"}, {"concurrency": 1}, {"unique": Unique()}], ids=str)
+def test_a_call_without_a_reservation_waits_for_a_suspended_one(shop, policy):
+    work = suspend_first_call(shop, **({"limit": None} | policy))
+    work.apply_async(("second",), countdown=3600, task_id="chosen")
+    shop.wake()
+    shop.drain()
+    shop.tell()
+    assert shop.ran == ["first", "second"]
+
+
+def test_a_retry_waits_for_a_suspended_call(shop):
+    @shop.task(policy=Policy(concurrency=1, retry=Retry(limit=1, on=("OSError",))))
+    def work(name):
+        if name == "suspended":
+            celeriac.receive("approval", key=7, timeout="1h")
+        shop.fail_once(name) if name == "retried" else shop.note(name)
+
+    work.delay("retried"), work.delay("suspended")
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    shop.tell()
+    assert shop.ran == ["retried", "suspended", "retried"]
+
+
+def test_a_paused_task_gives_up_a_limit_that_it_has_passed_without_a_reservation(shop):
+    @shop.task(policy=Policy(limit="api"))
+    def work():
+        celeriac.receive("approval", key=7, timeout="1h")
+
+    other = shop.task(lambda: shop.note("other"), policy=Policy(limit="api"))
+    shop.app.send_task("work")
+    shop.drain()
+    PauseAndOverrideStore("shop", shop.flow.store).pause("task:work")
+    shop.flow.steering.refresh()
+    other.delay()
+    shop.tell()
+    assert shop.ran == ["other"]
+
+
+def test_a_child_that_is_blocked_at_any_limit_that_its_parent_keeps_is_a_deadlock(shop):
+    @shop.task(policy=Policy(limit="api", concurrency=2))
+    def work(name):
+        if name == "parent":
+            celeriac.call("child", work.s("child"))
+        shop.note(name)
+
+    parent, _ = work.delay("parent"), work.delay("other")
+    shop.drain()
+    shop.flow.end_wait(parent.id)
+    shop.drain()
+    assert (parent.state, shop.ran) == ("FAILURE", ["other"])
 
 
 def test_a_deferred_task_keeps_its_reservation_in_a_limit_that_was_just_full(shop):

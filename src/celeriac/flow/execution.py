@@ -27,7 +27,7 @@ from celeriac.flow.messages import (
 from celeriac.flow.permits.dispatcher import reservation_ttl
 from celeriac.flow.permits.leases import HeldPermitLeases, new_run_id
 from celeriac.flow.permits.releases import PermitReleaser
-from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.rules import TaskLimitResolver, kept_while_waiting
 from celeriac.flow.throttling.charges import (
     LIMITED_RUN,
     Charge,
@@ -184,6 +184,10 @@ class TaskRunLimitEnforcer:
             if request.key and limit.name in run.unused and not run.message.is_repeat:
                 # It has had its turn. If its reservation has expired, it is still ahead of its band.
                 request = request._replace(priority=request.priority + 1)
+            # The reservation may be that of a suspended task. A task that has had its turn must not lose it again, or
+            # two tasks in a slow queue would displace each other. One that is called inline has place 0.
+            if limit.capacity == 1 and limit.name not in run.unused and place:
+                request = request._replace(waits_for_reserved=True)
             run.unused = [name for name in run.unused if name != limit.name]
             run_id = new_run_id() + (ORDERED_RUN if run.policy.ordered and limit.kind == "task" else "")
             try:
@@ -285,15 +289,13 @@ class TaskRunLimitEnforcer:
         wait = refusal.wait if refusal else timedelta()
         if isinstance(refusal, Suspension):
             wait += refusal.parked_for
-        for index, (limit, permit) in enumerate(permits):
+        for limit, permit in permits:
             self.leases.stop_renewing(permit)
             # A shared limit is only held back if its other tasks could not run either.
             stays_reserved = limit.kind not in ("limit", "limit_rate") or run.is_waiting_for_shared_rate
             if isinstance(refusal, Suspension):
-                # Only a limit of one promises order, and the task needs the limits before it to get back there.
-                # Any other would be idle while the task sleeps.
-                leads_to_one = any(later.capacity == 1 for later, _ in permits[index:])
-                stays_reserved = leads_to_one or (stays_reserved and not wait)
+                is_kept = limit in kept_while_waiting([each for each, _ in permits])
+                stays_reserved = is_kept or (stays_reserved and not wait)
             reserve_for = timedelta()
             keeps_turn = run.is_requeued and run.acks_late and limit.capacity == 1
             keeps_turn = keeps_turn or (run.has_failed and permit.run.endswith(ORDERED_RUN))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import lru_cache
 
@@ -12,7 +12,7 @@ from celeriac.errors import FlowError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.interventions.overrides import key_override_name
-from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
+from celeriac.flow.key_names import RATE_KINDS, PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import ticket_of
 from celeriac.flow.throttling.charges import PausedKey
 from celeriac.flow.throttling.ledger import LINE_LENGTH, SharedLedger
@@ -23,6 +23,19 @@ from celeriac.plan import Policy, matching_task_pattern
 #: A process may park a task just after a pause has ended, because its view is up to a second old.
 _PAUSE_SWEEP = timedelta(seconds=1)
 _HIGHEST_PRIORITY = 9
+
+
+def kept_while_waiting(limits: Sequence[PermitQueueSpec]) -> list[PermitQueueSpec]:
+    """Return those of a task's limits that it keeps while it is suspended.
+
+    Only a limit of one promises order, and the task needs the limits before it to get back there. Any other would be
+    idle while the task sleeps.
+    """
+    return [
+        limit
+        for index, limit in enumerate(limits)
+        if limit.kind not in RATE_KINDS and any(later.capacity == 1 for later in limits[index:])
+    ]
 
 
 class TaskLimitResolver:
@@ -117,7 +130,7 @@ class TaskLimitResolver:
     def limits_held_while_waiting(self, message: TaskMessage) -> list[str]:
         """Return the limits in which a task keeps its permit while it waits, in the order of acquiring them."""
         limits = self.permit_limits_for(self._context.policy_for_task(message.name), message)
-        return [limit.name for limit in limits if limit.capacity == 1]
+        return [limit.name for limit in kept_while_waiting(limits)]
 
     def concurrency_limits_for(self, policy: Policy, task: str, key: str) -> list[PermitQueueSpec]:
         """Return a task's own concurrency limit and the line of its named rates, and then the shared ones."""

@@ -267,6 +267,9 @@ class BlockedTaskSweeper:
         is_share = kind == "limit" and family and due.limit != self._names.permit_queue_name("limit", family)
         if is_share and not self._rules.has_share(family, due.limit):
             return _SweepResult(dispatch(UNLIMITED))
+        is_standing_still = due.first_place is not None and not due.has_work and due.overdue_s is None
+        if is_standing_still and self._rules.may_follow_another_limit(kind, family):
+            self._dispatcher.publish_released_tasks(self._break_deadlock(due.limit))
         # A fair limit keeps its backlog out of the broker's queue, where keys do not take turns.
         expires_soon = kind == "limit" and not is_share and due.limit not in self._rules.fair_limits
         if due.first_place is None or expires_soon:
@@ -275,9 +278,7 @@ class BlockedTaskSweeper:
             return _SweepResult(dispatch())
         if due.overdue_s is None:
             delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
-            may_be_deadlocked = self._rules.may_follow_another_limit(kind, family)
-            handoffs = self._break_deadlock(due.limit) if may_be_deadlocked else []
-            return self._result_with_postponed_sweep(delay)._replace(handoffs=handoffs + dispatch())
+            return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
         is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
         is_late = is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0)
         if is_late or (

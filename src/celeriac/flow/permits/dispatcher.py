@@ -235,9 +235,7 @@ class PermitDispatcher:
         It can have kept them from an earlier run. If a task that has passed `blocked_at` were waiting for one of them,
         neither task could continue.
         """
-        policy = self._context.policy_for_task(message.name)
-        names = [each.name for each in self._rules.permit_limits_for(policy, message)]
-        later = list(dropwhile(blocked_at.__ne__, names))[1:]
+        later = list(dropwhile(blocked_at.__ne__, self._limit_names(message)))[1:]
         return self._cancel_stored_reservations(message, later, None)
 
     def release_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
@@ -395,6 +393,10 @@ class PermitDispatcher:
         ordered = self._rules.ordered_limit_for(policy, message)
         return [*(limit for limit in limits if limit == ordered), pause]
 
+    def _limit_names(self, message: TaskMessage) -> list[str]:
+        policy = self._context.policy_for_task(message.name)
+        return [limit.name for limit in self._rules.permit_limits_for(policy, message)]
+
     def _ordered_limit_for(self, message: TaskMessage) -> PermitQueueSpec | None:
         return self._rules.ordered_limit_for(self._context.policy_for_task(message.name), message)
 
@@ -427,7 +429,11 @@ class PermitDispatcher:
             # A resumable task that waits has kept only the permits of limits that promise order.
             if limit.kind not in PERMIT_KINDS and not (limit.kind in ("after", "event") and message.resume):
                 ordered = self._ordered_limit_for(message)
-                unused = [name for name in message.reserved if ordered is None or name != ordered.name]
+                # A deferred task has also kept the permits that it acquired without a reservation.
+                names = dict.fromkeys(
+                    [*message.reserved, *(self._limit_names(message) if message.deferrals else ())]
+                )
+                unused = [name for name in names if ordered is None or name != ordered.name]
                 handoffs += self._cancel_stored_reservations(message, unused, message.position_us)
         for limit, message in {limit: message for message, limit in blocked}.items():
             if limit.kind == "batch":
