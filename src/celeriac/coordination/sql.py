@@ -8,7 +8,7 @@ from before a reboot expire by wall time.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -49,6 +49,7 @@ from celeriac.coordination.rate_limit_sql import (
     request_rate_slot,
     time_until_reservation,
 )
+from celeriac.coordination.stalls_sql import StalledWriterGuard
 from celeriac.coordination.streams_sql import SqlStreamStore
 from celeriac.coordination.tables import (
     add_permit_tables,
@@ -103,6 +104,7 @@ class SqlCoordination:
         self._clock = clock
         self._is_sqlite = self._engine.dialect.name == "sqlite"
         self._insert = insert_function_for_dialect(self._engine.dialect)
+        self._stalls = StalledWriterGuard(self._engine)
         self._is_ready = False
         self._clock_offset_s = 0.0
         self._delete_batch = AdaptiveBatchSize(
@@ -220,7 +222,7 @@ class SqlCoordination:
         under: LeaseTerm | None = None,
     ) -> int:
         if under is None and version != ABSENT and not self._is_sqlite:
-            with self._read_connection() as connection:
+            with self._translate_errors(), self._stalls.watch_write(), self._read_connection() as connection:
                 driver: Any = connection.connection.driver_connection
                 # Behind a pooler, even one statement needs a transaction for its settings.
                 if not driver.local_settings:
@@ -396,7 +398,7 @@ class SqlCoordination:
         timeout_s: float | None = None,
         is_one_statement: bool = False,
     ) -> Iterator[Connection]:
-        with self._translate_errors():
+        with self._translate_errors(), nullcontext() if self._is_sqlite else self._stalls.watch_write():
             self._ensure_tables()
             with open_connection(self._engine, timeout_s, is_atomic=not is_one_statement) as connection:
                 if self._is_sqlite:

@@ -49,19 +49,11 @@ _END_BACKENDS = """
 SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_get_activity(NULL)
 WHERE pid || ' ' || extract(epoch FROM backend_start) = ANY(%s)
 """
-#: No server timeout applies in the middle of a pipelined batch, and the host of a frozen client answers keepalives.
-_END_STALLED_WRITERS = """
-SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
-WHERE datname = current_database() AND application_name = current_setting('application_name')
-    AND strpos(query, 'celeriac_') > 0 AND backend_xid IS NOT NULL AND state = 'active' AND wait_event_type = 'Client'
-    AND state_change < clock_timestamp() - make_interval(secs => %s)
-"""
 #: This queries the catalog, because `to_regclass` can cache a negative answer.
 _TABLE_EXISTS = """
 SELECT FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
 WHERE c.relname = %s AND coalesce(n.nspname = %s, pg_table_is_visible(c.oid))
 """
-_STALLED_AFTER_S = 15.0
 _CREATION_TIMEOUT_S = 10.0
 _POOLER_CANCEL_TIMEOUT_S = 0.25
 #: How often a connection attempt checks the caller's deadline.
@@ -85,13 +77,12 @@ class _ServerState:
         abandoned: The backends that may still be running a statement or holding a lock for this process.
         refused_at: When the server last had no free connection.
         is_pooled: Whether the latest connection passed through a pooler.
-        may_have_stalled_writer: Whether a statement has timed out since this process last looked for the cause.
     """
 
     def __init__(self) -> None:
         self.abandoned: deque[str] = deque(maxlen=100)
         self.refused_at = float("-inf")
-        self.is_pooled = self.may_have_stalled_writer = False
+        self.is_pooled = False
 
 
 _servers: ProcessLocal[defaultdict[object, _ServerState]] = ProcessLocal(lambda: defaultdict(_ServerState))
@@ -250,21 +241,9 @@ class PostgresConnection(psycopg.Connection[Any]):
         try:
             return super().wait(self._with_timeout(gen), *args, **kwargs)
         except psycopg.OperationalError as error:
-            self._note_timeout(error)
             if self.closed or isinstance(error, NoAnswerError):
                 self._abandon()
             raise
-
-    def _note_timeout(self, error: psycopg.Error) -> None:
-        if isinstance(error, NoAnswerError | psycopg.errors.LockNotAvailable):
-            self._server.may_have_stalled_writer = True
-
-    def end_stalled_writers(self) -> None:
-        """After a timeout, end the sessions of other Celeriac processes that have stalled while they hold locks."""
-        if self._server.may_have_stalled_writer:
-            self._server.may_have_stalled_writer = False
-            with suppress(psycopg.errors.InsufficientPrivilege):
-                self.execute(_END_STALLED_WRITERS, (_STALLED_AFTER_S,), prepare=False)
 
     def _with_timeout(self, steps: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
         """Give psycopg's wait generator a timeout. psycopg resumes it several times a second while idle."""
@@ -399,9 +378,7 @@ class AutocommitConnection(PostgresConnection):
         # A commit that fails is reported after the statement's own result.
         for result in results:
             if result.status not in (ExecStatus.TUPLES_OK, ExecStatus.COMMAND_OK):
-                error = error_from_result(result)
-                self._note_timeout(error)
-                raise error
+                raise error_from_result(result)
         return results[0]
 
 

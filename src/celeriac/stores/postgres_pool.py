@@ -129,7 +129,6 @@ class ConnectionPool:
                     self._crowded_until = time.monotonic() + _CROWDED_FOR_S
             session.timeout_s, session.borrower = limits.reply_timeout_s, limits.store
             session.discard_old_plans()
-            session.end_stalled_writers()
             yield session
         except BaseException as error:
             # A signal may have interrupted a statement, or the server may be a demoted primary.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import psycopg
 import pytest
 from sqlalchemy.exc import OperationalError
 
-from celeriac.coordination import open_coordination
+from celeriac.coordination import ABSENT, ConditionalWrite, open_coordination, stalls_sql
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
 from celeriac.stores import postgres_connection, postgres_listener, postgres_pool, sql
@@ -71,34 +72,51 @@ def test_next_connection_releases_the_locks_of_a_silent_one(
     engine.dispose()
 
 
-@pytest.mark.parametrize("application", ["celeriac", "shop"])
-def test_blocked_process_ends_only_a_celeriac_writer_that_has_frozen_in_a_pipeline(
-    postgres_url: str, observer, monkeypatch, application: str
+def test_blocked_store_ends_only_its_own_writer_that_has_frozen_in_a_pipeline(
+    postgres_url: str, observer, monkeypatch
 ) -> None:
-    monkeypatch.setattr(postgres_connection, "_STALLED_AFTER_S", 0.1)
-    with (
-        closing(open_coordination(postgres_url)) as store,
-        closing(psycopg.connect(postgres_url, application_name=application)) as frozen,
-    ):
-        store.release(store.acquire("beat", "frozen", MINUTE))
-        [(table,)] = observer.execute(
-            "SELECT oid::regclass::text FROM pg_class WHERE relname = 'celeriac_leases'"
-        )
-        lock = f"SELECT FROM {table} FOR SHARE"
-        frozen.pgconn.enter_pipeline_mode()
-        for statement in ("BEGIN", "SET idle_in_transaction_session_timeout = 100", lock):
-            frozen.pgconn.send_query_params(statement.encode(), None)
-        frozen.pgconn.flush()
-        stalled = "SELECT FROM pg_stat_activity WHERE query = %s AND state_change < now() - interval '0.2s'"
-        eventually(lambda: observer.execute(stalled, (lock,)).rowcount)
+    monkeypatch.setattr(stalls_sql, "_STALLED_AFTER_S", 0.1)
+    monkeypatch.setattr(stalls_sql, "_BLOCKED_AFTER_S", 0.1)
+    observer.execute("CREATE TABLE celeriac_outbox (number int)")
+    may_continue = threading.Event()
+    stalled = """
+        SELECT substring(query FROM 'celeriac_[a-z]+') FROM pg_stat_activity WHERE datname = current_database()
+        AND state = 'active' AND wait_event = 'ClientRead' AND state_change < now() - interval '0.2s' ORDER BY 1"""
 
-        with pytest.raises(CoordinationUnavailable), deadline(0.2):
-            store.acquire("beat", "standby", MINUTE)
-        if application == "celeriac":
-            assert store.acquire("beat", "standby", MINUTE)
-        else:
-            assert store.claim("unrelated", "standby", MINUTE)
-            assert observer.execute(stalled, (lock,)).rowcount
+    def execute_and_freeze(cursor, statement, rows, **options):
+        def first_row_only():
+            yield rows[0]
+            may_continue.wait()
+
+        execute_many(cursor, statement, first_row_only(), **options)
+
+    execute_many = psycopg.Cursor.executemany
+    with (
+        closing(open_coordination(postgres_url)) as leader,
+        closing(open_coordination(f"{postgres_url}?application_name=standby")) as standby,
+        closing(psycopg.connect(postgres_url, application_name="celeriac")) as application,
+        ThreadPoolExecutor() as pool,
+        ExitStack() as cleanup,
+    ):
+        cleanup.callback(may_continue.set)
+        term = leader.acquire("beat", "leader", MINUTE)
+        versions = leader.compare_and_swap_many([ConditionalWrite(key, ABSENT, b"old") for key in "ab"])
+        monkeypatch.setattr(psycopg.Cursor, "executemany", execute_and_freeze)
+        changes = [
+            ConditionalWrite(key, version, b"new") for key, version in zip("ab", versions, strict=True)
+        ]
+        frozen = pool.submit(leader.compare_and_swap_many, changes, under=term)
+        pool.submit(application.cursor().executemany, "INSERT INTO celeriac_outbox VALUES (%s)", [(1,), (2,)])
+        eventually(
+            lambda: observer.execute(stalled).fetchall() == [("celeriac_documents",), ("celeriac_outbox",)]
+        )
+
+        with pytest.raises(CoordinationUnavailable), deadline(0.3):
+            standby.acquire("beat", "standby", MINUTE)
+        assert standby.compare_and_swap("a", versions[0], b"standby") != ABSENT
+        assert observer.execute(stalled).fetchall() == [("celeriac_outbox",)]
+        may_continue.set()
+        assert isinstance(frozen.exception(), CoordinationUnavailable)
 
 
 def test_request_that_arrives_after_a_reconnection_is_not_run(link: NetworkLink, observer) -> None:

@@ -1,0 +1,58 @@
+"""Ends the PostgreSQL session of a process that has frozen in the middle of a write to the coordination store.
+
+No server timeout applies between the statements of a pipelined batch, and the host of a frozen process still answers
+keepalives. Its locks would block the other processes until it continues.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from sqlalchemy import Engine, text
+from sqlalchemy.exc import DBAPIError, ProgrammingError
+
+from celeriac.coordination.tables import metadata
+from celeriac.errors import CoordinationUnavailable
+from celeriac.stores.sql import open_connection
+
+#: A write that fails after this long may have been waiting for a lock.
+_BLOCKED_AFTER_S = 5.0
+_STALLED_AFTER_S = 15.0
+#: Only the store itself runs these, so no session of the application or of a restore matches.
+_OWN_WRITE = rf"^\s*(INSERT INTO|UPDATE|DELETE FROM) ({'|'.join(metadata.tables)})\s"
+_END_STALLED_WRITERS = text("""
+SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity
+WHERE datname = current_database() AND usename = session_user AND query ~ :own_write
+  AND backend_xid IS NOT NULL AND state = 'active' AND wait_event = 'ClientRead'
+  AND state_change < clock_timestamp() - make_interval(secs => :stalled_s)
+""")
+
+
+class StalledWriterGuard:
+    """Looks for a stalled writer before the next write, once a write of this process has been blocked."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._was_blocked = False
+
+    @contextmanager
+    def watch_write(self) -> Iterator[None]:
+        """Run one write in the block."""
+        if self._was_blocked:
+            self._end_stalled_writers()
+            self._was_blocked = False
+        started_at = time.monotonic()
+        try:
+            yield
+        except (DBAPIError, CoordinationUnavailable):
+            self._was_blocked |= time.monotonic() - started_at >= _BLOCKED_AFTER_S
+            raise
+
+    def _end_stalled_writers(self) -> None:
+        # Some hosted servers do not allow this.
+        with suppress(ProgrammingError), open_connection(self._engine) as connection:
+            # An assumed role cannot see the sessions of the login that has assumed it.
+            connection.exec_driver_sql("SET LOCAL ROLE NONE")
+            connection.execute(_END_STALLED_WRITERS, {"own_write": _OWN_WRITE, "stalled_s": _STALLED_AFTER_S})
