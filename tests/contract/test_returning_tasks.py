@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 import celeriac
-from celeriac import Operator, Policy, Retry, Unique
+from celeriac import Operator, Policy, Unique
 from celeriac.coordination.permits import ConcurrencyPermitRequest, LimitDueForSweep
 from celeriac.errors import NotNow
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
@@ -31,7 +31,7 @@ def shop(tmp_path, coordination_url):
 def suspend_first_call(shop, **policy):
     """Return a task whose first call is waiting for an event, and keeps its limit of one."""
 
-    @shop.task(policy=Policy(key="key", **({"limit": "api"} | policy)))
+    @shop.task(policy=Policy(limit="api", key="key", **policy))
     def work(name, key="acme"):
         if name == "first":
             celeriac.receive("approval", key=7, timeout="1h")
@@ -74,29 +74,14 @@ def test_the_sweeper_breaks_a_deadlock_of_two_limits(shop):
     assert shop.ran == ["second", "first"]
 
 
-@pytest.mark.parametrize("policy", [{"limit": "api"}, {"concurrency": 1}, {"unique": Unique()}], ids=str)
-def test_a_call_without_a_reservation_waits_for_a_suspended_one(shop, policy):
-    work = suspend_first_call(shop, **({"limit": None} | policy))
-    work.apply_async(("second",), countdown=3600, task_id="chosen")
+def test_an_ordered_call_without_a_reservation_waits_for_a_suspended_one(shop):
+    work = suspend_first_call(shop, concurrency=1, ordered=True)
+    work.apply_async(("second",), countdown=3600)
+    shop.app.send_task("work", ("third",))
     shop.wake()
     shop.drain()
     shop.tell()
-    assert shop.ran == ["first", "second"]
-
-
-def test_a_retry_waits_for_a_suspended_call(shop):
-    @shop.task(policy=Policy(concurrency=1, retry=Retry(limit=1, on=("OSError",))))
-    def work(name):
-        if name == "suspended":
-            celeriac.receive("approval", key=7, timeout="1h")
-        shop.fail_once(name) if name == "retried" else shop.note(name)
-
-    work.delay("retried"), work.delay("suspended")
-    shop.drain()
-    shop.wake()
-    shop.drain()
-    shop.tell()
-    assert shop.ran == ["retried", "suspended", "retried"]
+    assert shop.ran == ["first", "second", "third"]
 
 
 def test_a_paused_task_gives_up_a_limit_that_it_has_passed_without_a_reservation(shop):

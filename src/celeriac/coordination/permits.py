@@ -66,7 +66,6 @@ class ConcurrencyPermitRequest(NamedTuple):
         place: When it was sent, in microseconds.
         priority: From -9 to 10. The highest is next.
         key: In a fair limit, the 32-character digest of the key whose turns it takes.
-        waits_for_reserved: Whether it cannot acquire a permit while only other tasks have a reservation.
     """
 
     limit: str
@@ -75,7 +74,6 @@ class ConcurrencyPermitRequest(NamedTuple):
     place: int
     priority: int = 0
     key: str = ""
-    waits_for_reserved: bool = False
 
     @property
     def position(self) -> int:

@@ -171,7 +171,7 @@ class RedisPermitStore:
         alias = make_second_ticket_for_task(applicant.ticket, run)
         # A permit that is granted after the reply has timed out would block the limit until it expires.
         give_up_at_ms = math.ceil((self._clock.now() + ANSWER_TIMEOUT_S) * 1000)
-        request = (*_request_arguments(applicant), applicant.place, int(applicant.waits_for_reserved))
+        request = (*_request_arguments(applicant), applicant.place)
         ticket, rival = self._run_permit_script(
             "acquire", [applicant.limit], *request, run, to_ms(ttl), dead_run, alias, give_up_at_ms
         )

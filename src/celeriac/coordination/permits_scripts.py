@@ -496,10 +496,10 @@ end
 return out
 """
 
-#: ARGV: name, capacity, ticket, position, place, 1 to wait for reserved tasks, run, ttl, dead run, alias. Returns the
-#: permit's ticket or '', and the rival.
+#: ARGV: name, capacity, ticket, position, place, run, ttl, dead run, alias. Returns the permit's ticket or '', and
+#: the rival.
 _ACQUIRE = """
-local name, capacity, ticket, position, place, waits, run, ttl, dead_run, alias = unpack(ARGV)
+local name, capacity, ticket, position, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
 local was_reserved = unreserve(name, 1, ticket, place)
 local holders, _, all = expire_leases(1)
@@ -515,7 +515,7 @@ if takes_over then
   rival, holders = false, holders - 1
 end
 local is_next = was_reserved or takes_over
-if not is_next and not ((waits == '1' or is_ordered(run)) and redis.call('EXISTS', called) == 1) then
+if not is_next and not (is_ordered(run) and redis.call('EXISTS', called) == 1) then
   is_next = is_first(waiting, position)
 end
 if not is_next or holders >= tonumber(capacity) then

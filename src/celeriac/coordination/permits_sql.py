@@ -169,8 +169,7 @@ class SqlPermitStore(SqlPermitReader):
                 limit.delete_row(holder)
             rival = "" if holder is None or takes_over else holder.run or ""
             is_next = was_reserved or takes_over
-            waits_for_reserved = applicant.waits_for_reserved or run.endswith(ORDERED_RUN)
-            if not is_next and not (waits_for_reserved and limit.reserved):
+            if not is_next and not (run.endswith(ORDERED_RUN) and limit.reserved):
                 first = limit.first_parked_task_position()
                 is_next = first is None or applicant.position <= first
             if not is_next or len(limit.running) >= capacity:

@@ -184,10 +184,6 @@ class TaskRunLimitEnforcer:
             if request.key and limit.name in run.unused and not run.message.is_repeat:
                 # It has had its turn. If its reservation has expired, it is still ahead of its band.
                 request = request._replace(priority=request.priority + 1)
-            # The reservation may be that of a suspended task. A task that has had its turn must not lose it again, or
-            # two tasks in a slow queue would displace each other. One that is called inline has place 0.
-            if limit.capacity == 1 and limit.name not in run.unused and place:
-                request = request._replace(waits_for_reserved=True)
             run.unused = [name for name in run.unused if name != limit.name]
             run_id = new_run_id() + (ORDERED_RUN if run.policy.ordered and limit.kind == "task" else "")
             try:

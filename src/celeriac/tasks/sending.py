@@ -83,8 +83,8 @@ def _inherit(call: Call) -> None:
         return
     if request.id == call.task_id:
         message.headers = call.options["headers"] = retry_headers(request, message.headers)
-        # A retry must not repeat the hand-off key or the reason of an earlier deferral. It has used its reservations.
-        message.once, message.blocked, message.reserved = None, None, []
+        # A retry must not repeat the hand-off key or the reason of an earlier deferral.
+        message.once = message.blocked = None
         call.options = wire.message_group_option(request.properties) | call.options
         keep_encoding(call.task, call.args, call.kwargs, call.options)
     carry_revocation(call.task, message, call.task_id)
