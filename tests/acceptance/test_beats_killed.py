@@ -196,6 +196,12 @@ def survive(project: Project, coordination: str, rounds: int, record: Callable[[
     return max(gaps)
 
 
+def longest_takeover_s(coordination: str) -> float:
+    """On PostgreSQL, a leader that freezes in a transaction keeps its locks until its session is ended."""
+    locked_s = 20 if coordination.startswith("postgresql") else 0
+    return LEASE_S + locked_s + 5
+
+
 @pytest.mark.full(except_for=["redis"])
 def test_every_slot_runs_once_though_leaders_are_killed_and_frozen(
     project: Callable[..., Project],
@@ -204,7 +210,7 @@ def test_every_slot_runs_once_though_leaders_are_killed_and_frozen(
     time_budget: Callable[[float, float], None],
 ) -> None:
     made = project(plan=PLAN.format(broker=urls[0], coordination=urls[1]), tasks=TASKS)
-    time_budget(survive(made, urls[1], 6, record_property), LEASE_S + 5)
+    time_budget(survive(made, urls[1], 6, record_property), longest_takeover_s(urls[1]))
 
 
 @pytest.mark.soak
@@ -213,7 +219,7 @@ def test_every_slot_runs_once_through_hundreds_of_leaders(
     project: Callable[..., Project], urls: tuple[str, str], record_property: Callable[[str, Any], None]
 ) -> None:
     made = project(plan=PLAN.format(broker=urls[0], coordination=urls[1]), tasks=TASKS)
-    assert survive(made, urls[1], 200, record_property) < LEASE_S + 5
+    assert survive(made, urls[1], 200, record_property) < longest_takeover_s(urls[1])
 
 
 def test_stale_files_of_a_stock_beat_are_ignored(project: Callable[..., Project]) -> None:
