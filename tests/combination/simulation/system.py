@@ -403,7 +403,8 @@ class Node:
         rescheduling.reschedule(self.plan, self.app, task_id, due_at=due_at)
 
     def move(self, target: Deployment) -> None:
-        moving.move_between_brokers(self.plan, self.deployment.broker, target.broker)
+        moved = moving.move_between_brokers(self.plan, self.deployment.broker, target.broker)
+        assert not moved.held, "the command must be repeated, because a crashed worker still holds tasks"
 
     def dead_letters(self) -> list[Any]:
         with closing(letters.DeadLetterService(self.plan, lambda: self.app)) as service:
