@@ -1319,6 +1319,37 @@ def test_a_timeout_around_several_steps_expires_again_although_the_earlier_ones_
 
 
 @on_one_store
+def test_a_failure_inside_a_step_is_raised_again_after_that_step_was_suspended(shop):
+    async def both():
+        charge = celeriac.astep("charge", shop.fail_once, "charge")
+        outcomes = await asyncio.gather(charge, celeriac.asleep("settle", "1h"), return_exceptions=True)
+        return type(outcomes[0]).__name__
+
+    @shop.task
+    async def order():
+        return await celeriac.astep("both", both)
+
+    result = order.delay()
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    assert (result.result, shop.ran) == ("OSError", ["charge"])
+
+
+@on_one_store
+def test_a_failure_that_a_step_turns_into_a_deferral_is_tried_again(shop):
+    def fetch():
+        try:
+            return celeriac.step("request", shop.fail_once, "request")
+        except OSError as error:
+            raise NotNow("FLOW-012", "busy", wait=timedelta()) from error
+
+    result = shop.task(lambda: celeriac.step("fetch", fetch)).delay()
+    shop.drain()
+    assert (result.result, shop.ran) == ("request", ["request"] * 2)
+
+
+@on_one_store
 def test_gathered_steps_fail_in_the_same_order_in_every_run(shop):
     async def fail(error, seconds):
         await asyncio.sleep(seconds)

@@ -183,7 +183,9 @@ class ResumableRun:
             yield
         except BaseException:
             scope.has_raised = True
-            self.names.release_names(scope)
+            # A suspended scope continues in the next run, which must see the same failures inside it.
+            if not (scope.is_interrupted and isinstance(self.session.stop, Suspension)):
+                self.names.release_names(scope)
             raise
         finally:
             scope.has_ended = True
