@@ -58,6 +58,7 @@ from celeriac.steps import (
     session,
     stopping,
     stored,
+    transactions,
 )
 from celeriac.steps.ending import copy_journals
 from celeriac.system.pool_process import SLOT
@@ -1316,6 +1317,20 @@ def test_a_timeout_around_several_steps_expires_again_although_the_earlier_ones_
     shop.wake()
     shop.drain()
     assert (shop.ran, result.get(timeout=60)) == (["charge", "ship", "refund"], "refunded")
+
+
+@pytest.mark.parametrize("coordination_url", ["sqlite", "postgres"], indirect=True)
+def test_a_write_to_the_coordination_store_is_not_taken_for_a_transaction_of_the_task(shop):
+    @shop.task
+    def work():
+        celeriac.step("first", int)
+        with shop.flow.store._write_transaction() as connection:
+            connection.exec_driver_sql("DELETE FROM celeriac_counts")
+            return transactions._WORK.get().has_uncommitted_changes(list)
+
+    result = work.delay()
+    shop.drain()
+    assert result.result is False
 
 
 @on_one_store

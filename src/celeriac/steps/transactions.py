@@ -80,10 +80,15 @@ def stop_watching_sqlalchemy() -> None:
 def _listen_to_engines() -> None:
     from sqlalchemy import Connection, Engine, event  # noqa: PLC0415 - importing it is slow
 
+    from celeriac.stores.sql import is_own_connection  # noqa: PLC0415
+
     @event.listens_for(Engine, "after_cursor_execute")
     def note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
         work = _WORK.get()
-        if work is not None and _WRITE.match(statement) and not _commits_at_once(connection):
+        # Another coroutine of the task may be writing a checkpoint.
+        if work is None or is_own_connection(connection):
+            return
+        if _WRITE.match(statement) and not _commits_at_once(connection):
             work.add(connection.get_transaction())
 
 

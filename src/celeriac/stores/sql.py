@@ -41,6 +41,8 @@ SLOW_TIMEOUT_S, _MIGRATION_TIMEOUT_S = 60.0, 3600.0
 _MAX_CONNECTIONS = 15
 #: The execution option in which a PostgreSQL engine keeps its `PostgresUrl`.
 _URL_OPTION = "celeriac_url"
+#: Marks the SQLite engines of this module.
+_SQLITE_OPTION = "celeriac_sqlite"
 
 
 def open_engine(url: str, folder: Path, owner: TableOwner = "records") -> Engine:
@@ -73,8 +75,15 @@ def open_engine(url: str, folder: Path, owner: TableOwner = "records") -> Engine
             fix="use a SQLite or PostgreSQL URL in [celeriac].state",
         )
     engine = _create_sqlite_engine(parsed, folder)
+    engine.update_execution_options(**{_SQLITE_OPTION: True})
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
+
+
+def is_own_connection(connection: Connection) -> bool:
+    """Return whether a connection comes from `open_engine`, and not from the application."""
+    options = connection.get_execution_options()
+    return _URL_OPTION in options or _SQLITE_OPTION in options
 
 
 def insert_function_for_dialect(dialect: Dialect) -> Any:
