@@ -201,6 +201,10 @@ def test_replay_of_a_task_whose_dependency_failed_waits_for_its_limit(simulate):
     assert_no_violations("redis", simulate("redis", 1097))
 
 
+def test_deferred_copy_of_a_finished_call_repeats_no_step(simulate):
+    assert_no_violations("redis-broker", simulate("redis-broker", 1093))
+
+
 @pytest.mark.full
 def test_seeds_that_have_found_faults_keep_the_guarantees(simulate):
     assert_no_violations("redis", simulate("redis", 1029, 1216, 1227, 1300, 1306, 1475, 1507, 1537, 1615))

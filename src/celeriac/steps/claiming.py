@@ -55,6 +55,8 @@ class DeliveredCall(NamedTuple):
             return False
         if not message.is_repeat and (message.sent, head.sent) != (None, None):
             return message.sent == head.sent
+        if head.state == "finished" and message.place and message.place == head.place:
+            return True  # A crash during a deferral has left a second copy. A new call would have its own place.
         if head.has_ended:
             return self.is_redelivered or is_new_replay
         return self.is_redelivered or message.is_repeat or bool(message.moves)
