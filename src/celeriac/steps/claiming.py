@@ -53,13 +53,25 @@ class DeliveredCall(NamedTuple):
             return not is_other_place  # An operator may have edited the dead letter.
         if is_other_place or (self.fingerprints and head.fingerprint not in self.fingerprints):
             return False
+        if self._is_second_copy(head):
+            return True
         if not message.is_repeat and (message.sent, head.sent) != (None, None):
             return message.sent == head.sent
-        if head.state == "finished" and message.place and message.place == head.place:
-            return True  # A crash during a deferral has left a second copy. A new call would have its own place.
         if head.has_ended:
             return self.is_redelivered or is_new_replay
         return self.is_redelivered or message.is_repeat or bool(message.moves)
+
+    def _is_second_copy(self, head: Head) -> bool:
+        """Return whether a crash during a deferral has left both this message and the one that started a journal.
+
+        The deferral has its own send time, but keeps the place that the sender gave to a call with a limit.
+        """
+        message = self.message
+        if head.state == "cancelled" or not message.place or message.retries > head.attempt.retries:
+            return False
+        # A call that the task has made from its own request has copied the attempt as well.
+        is_deferral = bool(message.deferrals) and Attempt.of(message) != head.attempt
+        return message.place == head.place and (self.is_redelivered or is_deferral)
 
 
 class Claim(NamedTuple):

@@ -30,13 +30,30 @@ def test_earlier_message_does_not_claim_the_journal(make_shop: MakeShop, counter
     assert [slot.head.owner for slot in store.slots("order") if slot.head] == ["current"]
 
 
-@pytest.mark.parametrize(("place", "verdict"), [(100, "replay"), (200, "run")])
-def test_deferred_message_continues_a_finished_journal_only_if_it_is_the_same_call(
-    make_shop: MakeShop, place: int, verdict: str
+def placed(place: int, sent: float, *, is_redelivered: bool = False, **counters: int) -> DeliveredCall:
+    call = delivery(None, **counters)
+    call.message.place, call.message.sent = place, sent
+    if not call.message.deferrals:
+        call.message.deferrals = None
+    return call._replace(is_redelivered=is_redelivered)
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "verdict"),
+    [
+        pytest.param(placed(100, 1.0), placed(100, 2.0, deferrals=1), "replay", id="deferred copy"),
+        pytest.param(
+            placed(100, 2.0, deferrals=1), placed(100, 1.0, is_redelivered=True), "outdated", id="original"
+        ),
+        pytest.param(placed(100, 1.0), placed(200, 2.0, deferrals=1), "run", id="new call"),
+        pytest.param(placed(100, 1.0), placed(100, 2.0, retries=1, deferrals=1), "run", id="early retry"),
+        pytest.param(placed(100, 1.0, deferrals=1), placed(100, 2.0, deferrals=1), "run", id="own request"),
+    ],
+)
+def test_finished_journal_is_found_only_by_a_copy_of_its_call(
+    make_shop: MakeShop, first: DeliveredCall, later: DeliveredCall, verdict: str
 ) -> None:
     store = JournalStore(make_shop().flow.context)
-    first, later = delivery(None), delivery(None, deferrals=1)
-    first.message.place, later.message.place = 100, place
     slot = claim(store, first, "first").slot
     store.write(slot, replace(slot.head, state="finished"))
     assert claim(store, later, "later").verdict == verdict
