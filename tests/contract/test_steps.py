@@ -61,6 +61,7 @@ from celeriac.steps import (
     transactions,
 )
 from celeriac.steps.ending import copy_journals
+from celeriac.steps.task_run import CURRENT_RUN
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks import deferring
 from servers.failing import failing
@@ -1349,6 +1350,58 @@ def test_a_failure_inside_a_step_is_raised_again_after_that_step_was_suspended(s
     shop.wake()
     shop.drain()
     assert (result.result, shop.ran) == ("OSError", ["charge"])
+
+
+@on_one_store
+def test_a_failure_inside_a_step_is_raised_again_after_a_step_beside_it_was_deferred(shop):
+    async def request(charge):
+        await asyncio.wait([charge])
+        busy = NotNow("FLOW-012", "busy", wait=timedelta())
+        await celeriac.astep("request", shop.fail_once, "request", busy)
+
+    async def both():
+        charge = asyncio.create_task(celeriac.astep("charge", shop.fail_once, "charge"))
+        outcomes = await asyncio.gather(charge, request(charge), return_exceptions=True)
+        return type(outcomes[0]).__name__
+
+    @shop.task
+    async def order():
+        return await celeriac.astep("both", both)
+
+    result = order.delay()
+    shop.drain()
+    assert (result.result, shop.ran) == ("OSError", ["charge", "request", "request"])
+
+
+@on_one_store
+def test_retrying_tries_a_step_again_that_failed_while_the_task_was_stopping(shop, stop_worker):
+    async def charge():
+        if shop.ran:
+            return shop.note("charged")
+        shop.note("declined")
+        while CURRENT_RUN.get().steps.session.stop is None:
+            await asyncio.sleep(0.01)
+        raise OSError
+
+    async def stop():
+        while not shop.ran:
+            await asyncio.sleep(0.01)
+        stop_worker()
+
+    async def both():
+        return await asyncio.gather(celeriac.astep("charge", charge), celeriac.astep("stop", stop))
+
+    @shop.task(policy=Policy(retry=Retry(limit=0)))
+    async def order():
+        return await celeriac.retrying(both, limit=1, backoff="1m", on=OSError)()
+
+    result = order.delay()
+    shop.deliver()
+    stop_worker(stopping=False)
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    assert (result.result, shop.ran) == (["charged", None], ["declined", "charged"])
 
 
 @on_one_store

@@ -19,7 +19,7 @@ from celery.exceptions import Ignore, Reject, TaskPredicate
 from celeriac.errors import CoordinationUnavailable, NotNow, StepError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
-from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Suspension
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Suspension, deferral_in
 from celeriac.flow.waits.values import ValueCodec
 from celeriac.protocols import BoundTask
 from celeriac.steps.handling import FailureLedger
@@ -181,10 +181,11 @@ class ResumableRun:
         self.stopper.scopes_entered += 1
         try:
             yield
-        except BaseException:
+        except BaseException as error:
             scope.has_raised = True
             # A suspended scope continues in the next run, which must see the same failures inside it.
-            if not (scope.is_interrupted and isinstance(self.session.stop, Suspension)):
+            is_suspended = scope.is_interrupted and isinstance(self.session.stop, NotNow)
+            if isinstance(error, Exception) or not is_suspended:
                 self.names.release_names(scope)
             raise
         finally:
@@ -269,6 +270,9 @@ class ResumableRun:
     async def fail(self, mode: Mode, scope: Scope, entry: Entry, error: BaseException) -> None:
         """Note the exception of a step as its failure, unless it only interrupts the task."""
         self.names.release_name(entry.name)
+        if deferral_in(error):
+            # It may be the step's answer to a failure inside it, which the next run must try again.
+            self.names.release_names(scope)
         await self.stopper.stop_for_deferral(mode, error)
         is_stopping = scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
         if is_stopping or not self._is_result(error):
