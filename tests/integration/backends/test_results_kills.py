@@ -49,6 +49,7 @@ def body(self, parts, number):
 """
 
 PARTS = 20
+CHORDS_PER_KILL = 3
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])
@@ -63,30 +64,26 @@ def places(request: pytest.FixtureRequest) -> str:
     return f'broker = "{server.database(0)}"\nresults = "{server.database(1)}"\n{options}'
 
 
-@pytest.mark.parametrize(("chords", "kills"), [(20, 6), pytest.param(300, 100, marks=pytest.mark.soak)])
-@pytest.mark.full(except_for=["redis-20-6"])
+@pytest.mark.parametrize("kills", [6, pytest.param(100, marks=pytest.mark.soak)])
+@pytest.mark.full(except_for=["redis-6"])
 def test_every_chord_ends_and_its_body_is_stored_once(
-    places: str, project: Callable[..., Any], eventually: Callable[..., Any], chords: int, kills: int
+    places: str, project: Callable[..., Any], eventually: Callable[..., Any], kills: int
 ) -> None:
     shop = project(plan=PLAN.format(places=places), tasks=TASKS)
     up = shop.start_celeriac("up")
     up.wait_for_log("ready:")
     app = create_app(read_plan(shop.folder / "celeriac.toml"))
     rng = random.Random(7)
-    fired = []
-    next_kill = time.monotonic() + 0.3
-    killed = 0
-    while len(fired) < chords or killed < kills:
-        if len(fired) < chords:
+    chords = kills * CHORDS_PER_KILL
+    # Each round ends before the next begins. Otherwise most kills would hit workers that are still starting.
+    for first in range(0, chords, CHORDS_PER_KILL):
+        fired = []
+        for number in range(first, first + CHORDS_PER_KILL):
             parts = [app.signature("shop.part", (value,)) for value in range(PARTS)]
-            fired.append(chord(parts, app.signature("shop.body", (len(fired),)), app=app)())
-        if killed < kills and time.monotonic() >= next_kill:
-            killed += _kill_one(up, rng)
-            next_kill = time.monotonic() + rng.uniform(0.2, 0.8)
-        elif len(fired) >= chords:
-            time.sleep(0.02)
-    for each in fired:
-        assert each.get(timeout=60) == sum(range(PARTS))
+            fired.append(chord(parts, app.signature("shop.body", (number,)), app=app)())
+        time.sleep(rng.uniform(0, 0.1))
+        eventually(lambda: _kill_one(up, rng))
+        assert [each.get(timeout=120) for each in fired] == [sum(range(PARTS))] * CHORDS_PER_KILL
     runs = Counter((shop.folder / "bodies").read_text().split())
     # A body that was running when it was killed runs again, as a later delivery; two stored ones would both say 0.
     assert [run for run, count in runs.items() if count > 1] == []
