@@ -77,7 +77,6 @@ def build_fast_message_handler(
         consumer.pool,
         hostname,
         eventer,
-        task_ready=state.task_ready if app.conf.worker_deduplicate_successful_tasks else _on_request_finished,
         trace=tracer,
         app=app,
     )
@@ -160,8 +159,3 @@ def _build_inline_request_class(request_class: Any, tracer: Any) -> Any:
             )
 
     return InlineRequest
-
-
-def _on_request_finished(request: Any, successful: bool = False) -> None:
-    """Remove a finished request from the worker's state, without recording successes for deduplication."""
-    state.task_ready(request)

@@ -9,7 +9,7 @@ import pytest
 
 from celery_suite.expected import DIFFERENCES, SKIPS, SKIPS_ON_SQLITE, surprises
 from celery_suite.quick import QUICK
-from celery_suite.running import LEFT_OUT, SETTINGS, Outcome, run_suite
+from celery_suite.running import LEFT_OUT, SETTINGS, STARTS_THE_WORKER, Outcome, run_suite
 from celery_suite.source import NoSource
 from servers.redis_server import running_redis
 
@@ -39,6 +39,13 @@ def test_subset_of_celerys_own_tests_passes(name: str, tmp_path: Path) -> None:
     outcome = outcome_of(name, tmp_path, QUICK, QUICK_WITHIN_S)
     assert surprises(name, outcome) == {}
     assert len(outcome.passed) >= len(QUICK)
+
+
+@pytest.mark.timeout(3 * QUICK_WITHIN_S + 60)
+@pytest.mark.full
+def test_fast_path_adds_to_celerys_list_of_successful_tasks(tmp_path: Path) -> None:
+    test = "test_tasks.py::test_tasks::test_send_task_without_ignore_result_stores_result"
+    assert test in outcome_of("redis-asyncio", tmp_path, (STARTS_THE_WORKER, test), QUICK_WITHIN_S).passed
 
 
 @pytest.mark.soak
