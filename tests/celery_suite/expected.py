@@ -152,6 +152,12 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     # What the tests take for granted.
     Difference(
+        ("test_tasks.py::test_trace_log_arguments::test_task_failed",),
+        ("*",),
+        "It allows 10 ms between the stored failure and its log line. On a busy machine, stock Celery misses that too",
+        is_steady=False,
+    ),
+    Difference(
         ("test_canvas.py::test_chain::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication[[]*",),
         (*ON_SQLITE, "postgres-*"),
         "It sends a `Signal` object as a message property, which only AMQP omits",
