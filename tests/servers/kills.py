@@ -27,8 +27,22 @@ def keys(project: Project, name: str) -> Counter[str]:
     return Counter(line.split()[0] for line in lines(project, name))
 
 
+def wait_for_accepted_tasks(shop: Project) -> None:
+    """Wait until every task in the file `ok` has ended. A backlog may take any time, as long as it shrinks."""
+    accepted = missing = set(keys(shop, "ok"))
+
+    def has_shrunk() -> bool:
+        nonlocal missing
+        before, missing = missing, accepted - set(keys(shop, "ended"))
+        assert len(missing) < len(before), f"{len(missing)} are lost, such as {min(missing)}"
+        return True
+
+    while missing:
+        eventually(has_shrunk, within=120, every=0.5)
+
+
 def kill_workers(shop: Project, kills: int, start: Callable[..., Running]) -> dict[str, Running]:
-    """Repeatedly kill one of two workers while two processes send tasks. Return the workers once sending has ended.
+    """Repeatedly kill one of two workers while two processes send tasks. Return the workers once the tasks have run.
 
     `start` starts a worker, given its name and options. The project's tasks log to the file `ended`, and its
     senders stop when the file `enough` exists.
@@ -48,4 +62,5 @@ def kill_workers(shop: Project, kills: int, start: Callable[..., Running]) -> di
     shop.write("enough", "")
     for sender in senders:
         assert sender.wait(within=60) == 0
+    wait_for_accepted_tasks(shop)
     return running

@@ -155,7 +155,6 @@ def test_nothing_accepted_is_lost_when_workers_are_killed(
         environ |= PROCESSES
     shop = project(tasks=TASKS, environ=environ)
     running = kill_workers(shop, kills, start)
-    eventually(lambda: set(keys(shop, "ok")) <= set(keys(shop, "ended")), within=120)
     accepted, ended = keys(shop, "ok"), keys(shop, "ended")
     for each in running.values():
         each.wait_for_log("ready.")  # SIGTERM would kill a worker that is still starting.
