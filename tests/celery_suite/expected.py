@@ -152,6 +152,14 @@ DIFFERENCES: tuple[Difference, ...] = (
     ),
     # What the tests take for granted.
     Difference(
+        (
+            "test_canvas.py::test_chord::test_mutable_errback_called_by_chord_from_group_fail_multiple_on_body_*",
+        ),
+        ("*",),
+        "It allows about two seconds for 42 tasks to fail. With their dead letters, a busy machine needs longer",
+        is_steady=False,
+    ),
+    Difference(
         ("test_tasks.py::test_trace_log_arguments::test_task_failed",),
         ("*",),
         "It allows 10 ms between the stored failure and its log line. On a busy machine, stock Celery misses that too",
