@@ -79,5 +79,6 @@ def test_random_programs_match_plain_python(compare):
 @pytest.mark.soak
 @pytest.mark.parametrize("stores", BROKERS, indirect=True)
 def test_many_deep_programs_match_plain_python(compare):
-    for start in range(100, 600, 50):
-        compare(range(start, start + 50), depth=4)
+    # Programs that run together end together, so their number decides how long the first result takes.
+    for start in range(100, 600, 10):
+        compare(range(start, start + 10), depth=4)
