@@ -206,3 +206,22 @@ def test_waiting_also_runs_the_callbacks_of_other_results(app):
     app.backend.mark_as_done("awaited", 2)
     assert app.AsyncResult("awaited").get(timeout=60) == 2
     assert seen == ["other"]
+
+
+def test_result_that_is_cancelled_while_it_is_being_subscribed_leaves_no_subscription(
+    app, monkeypatch, eventually
+):
+    results = app.backend.result_consumer
+    listener = results._inbox.listener
+    change = listener.change
+
+    def change_after_cancelling(keys, callback, *, is_wanted):
+        if is_wanted:
+            results.cancel_for("cancelled")
+        change(keys, callback, is_wanted=is_wanted)
+
+    monkeypatch.setattr(listener, "change", change_after_cancelling)
+    results.consume_from("cancelled")
+    results.consume_from("kept")
+    eventually(lambda: results.drain_events(timeout=0.01) or subscribers(app, "kept"))
+    assert subscribers(app, "cancelled") == 0

@@ -184,8 +184,10 @@ class ResultConsumer(redis_results.ResultConsumer):
             task_ids = [item for item in task_ids if self._deferred.pop(item, self) is not self]
             inbox.keys.update(keys := self._keys_of(task_ids))
             inbox.listener.change(keys, inbox.receive, is_wanted=True)
-            # Another thread, or the garbage collector, may have cancelled some meanwhile.
-            inbox.unsubscribe(self._keys_of(item for item in task_ids if item not in self._wanted))
+            # Another thread, or the garbage collector, may have cancelled some before that change was queued.
+            if cancelled := self._keys_of(item for item in task_ids if item not in self._wanted):
+                inbox.keys.difference_update(cancelled)
+                inbox.listener.change(cancelled, inbox.receive, is_wanted=False)
         is_ready = result is not None and result.on_ready.ready
         if not (is_ready or has_news or inbox.payloads or inbox.keys_to_read):
             inbox.listener.wait(woken, timeout_s)
