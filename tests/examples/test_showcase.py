@@ -215,7 +215,8 @@ def test_make_lists_its_targets(laptop):
 def test_showcase_sets_itself_up_from_a_fresh_copy(tmp_path):
     for each in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / each, tmp_path)
-    shutil.copytree(ROOT / "src", tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__"))
+    for each in ("src", "scripts"):
+        shutil.copytree(ROOT / each, tmp_path / each, ignore=shutil.ignore_patterns("__pycache__"))
     made = new_showcase(tmp_path / "examples" / "showcase")
     done = made.run("make", "test", within=600)
     assert done.returncode == 0, done.stdout + done.stderr
