@@ -1374,18 +1374,17 @@ def test_a_failure_inside_a_step_is_raised_again_after_a_step_beside_it_was_defe
 
 
 @on_one_store
-def test_retrying_tries_a_step_again_that_failed_while_the_task_was_stopping(shop, stop_worker):
+def test_retrying_tries_a_step_again_that_failed_while_the_task_was_stopping(shop, stop_worker, eventually):
     async def charge():
         if shop.ran:
             return shop.note("charged")
         shop.note("declined")
-        while CURRENT_RUN.get().steps.session.stop is None:
-            await asyncio.sleep(0.01)
+        session = CURRENT_RUN.get().steps.session
+        await asyncio.to_thread(eventually, lambda: session.stop is not None)
         raise OSError
 
     async def stop():
-        while not shop.ran:
-            await asyncio.sleep(0.01)
+        await asyncio.to_thread(eventually, lambda: shop.ran)
         stop_worker()
 
     async def both():
