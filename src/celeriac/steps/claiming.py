@@ -62,9 +62,10 @@ class DeliveredCall(NamedTuple):
         return self.is_redelivered or message.is_repeat or bool(message.moves)
 
     def _is_second_copy(self, head: Head) -> bool:
-        """Return whether a crash during a deferral has left both this message and the one that started a journal.
+        """Return whether this message duplicates the one that started a journal.
 
-        The deferral has its own send time, but keeps the place that the sender gave to a call with a limit.
+        A crash during a deferral can leave both the original and the deferred message. Their send times differ, but
+        they have the same place if the sender has assigned one.
         """
         message = self.message
         if head.state == "cancelled" or not message.place or message.retries > head.attempt.retries:
