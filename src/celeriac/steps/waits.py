@@ -259,6 +259,7 @@ async def _retry(
         try:
             result = await _attempt_in_scope(steps, mode, scope, attempt)
         except Exception as error:
+            await steps.stop_if_suspended(mode, scope, error)
             if scope.is_exhausted or not may_retry(error, entry.done):
                 steps.journal.forget([full_name])
                 if scope.failure_name:
