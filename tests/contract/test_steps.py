@@ -1404,6 +1404,84 @@ def test_retrying_tries_a_step_again_that_failed_while_the_task_was_stopping(sho
 
 
 @on_one_store
+@pytest.mark.parametrize(
+    ("interruption", "around"),
+    [
+        *(("deferral", around) for around in ("nothing", "step", "item", "retrying")),
+        *(("shutdown", around) for around in ("step", "retrying")),
+    ],
+)
+def test_a_step_that_fails_while_the_task_is_stopping_fails_once(shop, stop_worker, interruption, around):
+    interruptions, charges = [interruption], 2 if around == "retrying" else 1
+
+    async def charge():
+        shop.note("charge")
+        while shop.ran.count("charge") == charges and CURRENT_RUN.get().steps.session.stop is None:
+            await asyncio.sleep(0.01)
+        raise OSError
+
+    def interrupt():
+        if interruptions and interruptions.pop() == "deferral":
+            raise NotNow("FLOW-012", "busy", wait=timedelta())
+        stop_worker(stopping=interruption == "shutdown")
+
+    async def beside(charging):
+        while not (charging.done() or shop.ran.count("charge") == charges):
+            await asyncio.sleep(0.01)
+        if shop.ran.count("charge") == charges:
+            await celeriac.astep("interrupt", interrupt)
+
+    async def both(*_):
+        charging = asyncio.create_task(celeriac.astep("charge", charge))
+        await asyncio.gather(charging, beside(charging))
+
+    @shop.task(policy=Policy(retry=Retry(limit=0)))
+    async def order():
+        attempts = {
+            "nothing": both,
+            "step": lambda: celeriac.astep("both", both),
+            "item": lambda: celeriac.afor_each("orders", [1], both),
+            "retrying": celeriac.retrying(both, limit=1, backoff="1m", on=OSError),
+        }
+        try:
+            await attempts[around]()
+        except OSError:
+            await celeriac.astep("refund", shop.note, "refund")
+
+    result = order.delay()
+    for _ in range(4):
+        while message := shop.fetch():
+            shop.deliver(message)
+            stop_worker(stopping=False)
+        shop.wake()
+    assert (result.state, shop.ran) == ("SUCCESS", ["charge"] * charges + ["refund"])
+
+
+@on_one_store
+@pytest.mark.parametrize("sender", ["the task", "another process"])
+def test_a_deferred_call_that_was_made_from_a_tasks_request_runs_its_own_steps(shop, sender):
+    runs, signatures = [], []
+
+    @shop.task(bind=True, policy=Policy(concurrency=1))
+    def poll(self):
+        runs.append(self.request.id)
+        if len(runs) in (1, 3):
+            raise NotNow("FLOW-012", "busy", wait=timedelta())
+        if len(runs) == 2:
+            signatures.append(self.signature_from_request())
+            if sender == "the task":
+                signatures.pop().apply_async()
+        celeriac.step("poll", shop.note, len(runs))
+
+    poll.delay()
+    shop.drain()
+    for signature in signatures:
+        signature.apply_async()
+    shop.drain()
+    assert shop.ran == [2, 4]
+
+
+@on_one_store
 def test_a_failure_that_a_step_turns_into_a_deferral_is_tried_again(shop):
     def fetch():
         try:

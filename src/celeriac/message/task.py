@@ -116,6 +116,7 @@ class TaskMessage(msgspec.Struct):
     successors = _Header[str](wire.SUCCESSORS, str)
     revoked = _Header[bool](wire.REVOKED, int)
     replaces = _Header[str](wire.REPLACES, str)
+    resent = _Header[str](wire.RESENT, str)
     rewind = _Header[str](wire.REWIND, str)
     payload_reference = _Header[str](stubs.PAYLOAD, str)
     # Protection. These may hold anything, because an invalid value must not pass for a missing one.

@@ -101,6 +101,8 @@ RESUME = "x-celeriac-resume"
 REWIND = "x-celeriac-rewind"
 #: On the replacement of a task that has checkpoints: a key that is the same if that task sends it again.
 REPLACES = "x-celeriac-replaces"
+#: On a call that has copied another's place and is not its retry: a random name that tells the two apart.
+RESENT = "x-celeriac-resent"
 #: On a task that a `call` waits for: a `Caller`.
 CALLER = "celeriac-caller"
 #: On a task that waits in a `call`: its `Children`.
@@ -111,7 +113,7 @@ PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
-    | {DEFERRED_RUN, RESUME, REWIND, UNKNOWN_SINCE, CHILDREN}
+    | {DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, CHILDREN}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)

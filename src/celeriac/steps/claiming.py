@@ -70,9 +70,9 @@ class DeliveredCall(NamedTuple):
         message = self.message
         if head.state == "cancelled" or not message.place or message.retries > head.attempt.retries:
             return False
-        # A call that the task has made from its own request has copied the attempt as well.
         is_deferral = bool(message.deferrals) and Attempt.of(message) != head.attempt
-        return message.place == head.place and (self.is_redelivered or is_deferral)
+        is_same_call = (message.place, message.resent) == (head.place, head.resent)
+        return is_same_call and (self.is_redelivered or is_deferral)
 
 
 class Claim(NamedTuple):
@@ -132,6 +132,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owne
         place=message.place,
         sent=message.sent,
         replaces=message.replaces,
+        resent=message.resent,
         attempt=Attempt.of(message),
         owner=owner,
         started_at=now,

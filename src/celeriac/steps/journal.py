@@ -166,7 +166,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
         id: A random name for the call, which its later messages carry.
         task: The name that the task had when the journal began. Seals and signatures cover it.
         fingerprint: A digest of the name and the arguments in the latest message.
-        place, sent: The headers of the first message, which tell it from another call with the same task id.
+        place, sent, resent: The headers of the first message, which tell it from another call with its task id.
         attempt, owner: The latest message that has claimed the journal, and a random name for its run.
         cause: Why the task is suspended.
         has_progressed: Whether the latest run has stored a checkpoint.
@@ -211,6 +211,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
     is_cancelling: bool = False
     must_wake: bool = False
     replaces: str | None = None
+    resent: str | None = None
 
     def awaited_children(self) -> list[wire.Children]:
         """Return the children that the task waits for, or has stopped waiting for after a failure or a timeout."""

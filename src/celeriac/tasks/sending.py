@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
+from uuid import uuid4
 
 from celery import Task, states
 from celery.canvas import Signature
@@ -87,6 +88,9 @@ def _inherit(call: Call) -> None:
         message.once = message.blocked = None
         call.options = wire.message_group_option(request.properties) | call.options
         keep_encoding(call.task, call.args, call.kwargs, call.options)
+    is_retry = request.id == call.task_id and call.options["retries"] != request.retries
+    if message.place is not None and not is_retry:
+        message.resent = uuid4().hex
     carry_revocation(call.task, message, call.task_id)
     _return_to_own_queue(call.options, request)
 
