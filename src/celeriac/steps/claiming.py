@@ -51,7 +51,8 @@ class DeliveredCall(NamedTuple):
             return True
         if is_new_replay and head.state in ("running", "failed"):
             return not is_other_place  # An operator may have edited the dead letter.
-        if is_other_place or (self.fingerprints and head.fingerprint not in self.fingerprints):
+        has_other_arguments = self.fingerprints and head.fingerprint not in self.fingerprints
+        if is_other_place or has_other_arguments or message.resent != head.resent:
             return False
         if self._is_second_copy(head):
             return True
@@ -71,8 +72,7 @@ class DeliveredCall(NamedTuple):
         if head.state == "cancelled" or not message.place or message.retries > head.attempt.retries:
             return False
         is_deferral = bool(message.deferrals) and Attempt.of(message) != head.attempt
-        is_same_call = (message.place, message.resent) == (head.place, head.resent)
-        return is_same_call and (self.is_redelivered or is_deferral)
+        return message.place == head.place and (self.is_redelivered or is_deferral)
 
 
 class Claim(NamedTuple):

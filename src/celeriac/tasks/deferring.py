@@ -83,11 +83,14 @@ def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: S
 def _hand_off_key(message: TaskMessage, queue: str | None) -> str:
     """Return a key that repeats only if the same message is redelivered and deferred again.
 
-    The task id is not enough, because `replace()`, unique tasks and explicit ids reuse it. The place is not reused.
+    The task id is not enough, because `replace()`, unique tasks and explicit ids reuse it. The place is reused
+    only by a call that is made from a task's request.
     """
     if message.place is None:
         return wire.HELD_ONCE + uuid4().hex
     counters = [message.headers.get(name) for name in wire.COUNTERS]
+    if message.resent:
+        counters.append(message.resent)
     if message.resume is not None and message.resume.suspensions:
         # Two copies of a task become one when it is suspended. The other copy may have been deferred more often.
         counters.append(message.resume.suspensions)
