@@ -1403,58 +1403,94 @@ def test_retrying_tries_a_step_again_that_failed_while_the_task_was_stopping(sho
     assert (result.result, shop.ran) == (["charged", None], ["declined", "charged"])
 
 
-@on_one_store
-@pytest.mark.parametrize(
-    ("interruption", "around"),
-    [
-        *(("deferral", around) for around in ("nothing", "step", "item", "retrying")),
-        *(("shutdown", around) for around in ("step", "retrying")),
-    ],
-)
-def test_a_step_that_fails_while_the_task_is_stopping_fails_once(shop, stop_worker, interruption, around):
-    interruptions, charges = [interruption], 2 if around == "retrying" else 1
+async def fail_while_stopping(stop_worker):
+    """Run a step that fails after the step beside it has noticed a shutdown."""
+    has_started = asyncio.Event()
 
     async def charge():
-        shop.note("charge")
-        while shop.ran.count("charge") == charges and CURRENT_RUN.get().steps.session.stop is None:
+        has_started.set()
+        while CURRENT_RUN.get().steps.session.stop is None:
             await asyncio.sleep(0.01)
         raise OSError
 
-    def interrupt():
-        if interruptions and interruptions.pop() == "deferral":
-            raise NotNow("FLOW-012", "busy", wait=timedelta())
-        stop_worker(stopping=interruption == "shutdown")
+    async def stop():
+        await has_started.wait()
+        stop_worker()
 
-    async def beside(charging):
-        while not (charging.done() or shop.ran.count("charge") == charges):
-            await asyncio.sleep(0.01)
-        if shop.ran.count("charge") == charges:
-            await celeriac.astep("interrupt", interrupt)
+    await asyncio.gather(celeriac.astep("charge", charge), celeriac.astep("stop", stop))
 
-    async def both(*_):
-        charging = asyncio.create_task(celeriac.astep("charge", charge))
-        await asyncio.gather(charging, beside(charging))
 
-    @shop.task(policy=Policy(retry=Retry(limit=0)))
-    async def order():
-        attempts = {
-            "nothing": both,
-            "step": lambda: celeriac.astep("both", both),
-            "item": lambda: celeriac.afor_each("orders", [1], both),
-            "retrying": celeriac.retrying(both, limit=1, backoff="1m", on=OSError),
-        }
-        try:
-            await attempts[around]()
-        except OSError:
-            await celeriac.astep("refund", shop.note, "refund")
-
-    result = order.delay()
-    for _ in range(4):
+def run_with_restarts(shop, stop_worker):
+    for _ in range(5):
         while message := shop.fetch():
             shop.deliver(message)
             stop_worker(stopping=False)
         shop.wake()
-    assert (result.state, shop.ran) == ("SUCCESS", ["charge"] * charges + ["refund"])
+
+
+@on_one_store
+def test_retrying_keeps_its_count_if_the_last_attempt_fails_while_the_task_is_stopping(shop, stop_worker):
+    async def attempt():
+        shop.note("attempt")
+        if len(shop.ran) == 3:
+            await fail_while_stopping(stop_worker)
+        raise OSError
+
+    @shop.task(policy=Policy(retry=Retry(limit=0)))
+    async def order():
+        await celeriac.retrying(attempt, limit=2, backoff=0, on=OSError)()
+
+    result = order.delay()
+    run_with_restarts(shop, stop_worker)
+    assert (result.state, len(shop.ran)) == ("FAILURE", 4)
+
+
+@on_one_store
+def test_a_retry_runs_a_step_again_that_failed_while_the_task_was_stopping(shop, stop_worker):
+    @shop.task(bind=True)
+    async def order(self):
+        if self.request.retries:
+            return await celeriac.astep("charge", shop.note, "charged")
+        try:
+            await fail_while_stopping(stop_worker)
+        except OSError as error:
+            raise self.retry(countdown=0, max_retries=1) from error
+
+    result = order.delay()
+    run_with_restarts(shop, stop_worker)
+    assert result.result == "charged"
+
+
+@on_one_store
+def test_a_step_whose_failure_ends_a_deferred_run_is_tried_again(shop):
+    def check():
+        if shop.ran.count("create") < 2:
+            raise NotNow("FLOW-012", "not created yet", wait=timedelta())
+
+    @shop.task
+    def provision():
+        steps = [("create", shop.fail_once, "create"), ("check", check)]
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(contextvars.copy_context().run, celeriac.step, *step) for step in steps]
+        return [future.result() for future in futures]
+
+    result = provision.delay()
+    shop.drain()
+    assert result.result == ["create", None]
+
+
+@on_one_store
+def test_two_deferred_calls_that_were_made_from_one_request_both_run(shop):
+    @shop.task(bind=True, policy=Policy(concurrency=2))
+    def visit(self, page):
+        if shop.ran.count(shop.note(page)) == 1:
+            raise NotNow("FLOW-012", "busy", wait=timedelta())
+        for link in ("a", "b") if page == "index" else ():
+            self.signature_from_request(args=[link]).apply_async()
+
+    visit.delay("index")
+    shop.drain()
+    assert sorted(shop.ran) == ["a", "a", "b", "b", "index", "index"]
 
 
 @on_one_store
@@ -1472,6 +1508,7 @@ def test_a_deferred_call_that_was_made_from_a_tasks_request_runs_its_own_steps(s
             if sender == "the task":
                 signatures.pop().apply_async()
         celeriac.step("poll", shop.note, len(runs))
+        celeriac.sleep("settle", "1h")
 
     poll.delay()
     shop.drain()

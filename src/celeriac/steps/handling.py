@@ -40,7 +40,7 @@ _TICK_S = 1e-5
 class _Pending:
     entry: Entry
     error: BaseException
-    #: Whether the run has gone past it: another step has begun since, or the run was already stopping.
+    #: Whether another step has begun since, so that something may have acted on the failure.
     is_passed: bool = False
 
 
@@ -91,15 +91,8 @@ class FailureLedger:
         with self._lock:
             return next(map(_seen_at, self._upcoming.values()), math.inf)
 
-    def record(
-        self, step: Entry, error: BaseException, seen_at: float, scopes: Sequence[Scope], *, is_passed: bool
-    ) -> None:
-        """Count a failed attempt, which is new or stored.
-
-        Args:
-            scopes: Those around the step.
-            is_passed: Whether the run is already stopping for another reason.
-        """
+    def record(self, step: Entry, error: BaseException, seen_at: float, scopes: Sequence[Scope]) -> None:
+        """Count a failed attempt, which is new or stored. `scopes` are those around the step."""
         with self._lock:
             name = self._next_name(step.name)
             self._attempts[step.name] += 1
@@ -127,7 +120,7 @@ class FailureLedger:
             if entry.finished_at is not None:
                 mark_as_handled(error, step.name)
                 return
-            self._pending[name] = pending = _Pending(entry, error, is_passed)
+            self._pending[name] = pending = _Pending(entry, error)
             _SEEN.set(
                 (*(seen for seen in _SEEN.get() if self._pending.get(seen.entry.name) is seen), pending)
             )

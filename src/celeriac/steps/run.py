@@ -183,7 +183,9 @@ class ResumableRun:
             yield
         except BaseException as error:
             scope.has_raised = True
-            if not self._continues_in_next_run(scope, error):
+            # A suspended scope continues in the next run, which must see the same failures inside it.
+            is_suspended = scope.is_interrupted and isinstance(self.session.stop, NotNow)
+            if isinstance(error, Exception) or not is_suspended:
                 self.names.release_names(scope)
             raise
         finally:
@@ -191,18 +193,6 @@ class ResumableRun:
             self.stopper.running.discard(scope)
             with suppress(ValueError):  # An abandoned coroutine is closed in another context.
                 SCOPE.reset(token)
-
-    def _continues_in_next_run(self, scope: Scope, error: BaseException) -> bool:
-        """Return whether a scope that has raised is only suspended, so that the failures inside it must be kept."""
-        if not (scope.is_interrupted and isinstance(self.session.stop, NotNow)):
-            return False
-        # A deferral or a retry may be the answer to a failure, whose step must then run again.
-        return not (isinstance(error, TaskPredicate) or deferral_in(error))
-
-    async def stop_if_suspended(self, mode: Mode, scope: Scope, error: BaseException) -> None:
-        """Turn an error that leaves a suspended scope into an interruption. The next run raises it again."""
-        if isinstance(error, Exception) and self._continues_in_next_run(scope, error):
-            await self.stopper.halt(mode)
 
     def new_scope(self, full_name: str, **fields: Any) -> Scope:
         """Return a scope inside the caller's."""
@@ -284,7 +274,6 @@ class ResumableRun:
             # It may be the step's answer to a failure inside it, which the next run must try again.
             self.names.release_names(scope)
         await self.stopper.stop_for_deferral(mode, error)
-        await self.stop_if_suspended(mode, scope, error)
         is_stopping = scope.is_interrupted or self.stopper.is_unwinding or self.session.is_refused
         if is_stopping or not self._is_result(error):
             return
@@ -294,8 +283,7 @@ class ResumableRun:
             # The timeout that has cancelled it may also cover earlier steps, which a later run skips.
             seen_at = entry.started_at + time.monotonic() - self.session.run.started_at
         outer = [other for other in self.scopes() if other is not scope]
-        failure = self.output.attach(entry, scope, is_failure=True)
-        self.failures.record(failure, error, seen_at, outer, is_passed=self.session.stop is not None)
+        self.failures.record(self.output.attach(entry, scope, is_failure=True), error, seen_at, outer)
 
     @staticmethod
     def _is_result(error: BaseException) -> bool:

@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any
 from uuid import UUID, uuid4, uuid5
 
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Retry
 
 from celeriac.errors import CoordinationError, NotNow, StepError
 from celeriac.events import emit
@@ -189,6 +189,10 @@ class Session:
 
     def _store_end(self, error: BaseException | None) -> None:
         if isinstance(self.stop, NotNow):
+            # After a suspension, the next run raises the failure again. A deferral could prevent that in every run.
+            is_deferral = not isinstance(self.stop, Suspension)
+            if isinstance(error, Retry) or (is_deferral and isinstance(error, Exception)):
+                self.failures.end_with(error)
             error = self.stop
         is_failure = isinstance(error, Exception) and not isinstance(error, Ignore)
         is_last = error is None or isinstance(error, Ignore)

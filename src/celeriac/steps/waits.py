@@ -259,9 +259,9 @@ async def _retry(
         try:
             result = await _attempt_in_scope(steps, mode, scope, attempt)
         except Exception as error:
-            await steps.stop_if_suspended(mode, scope, error)
             if scope.is_exhausted or not may_retry(error, entry.done):
-                steps.journal.forget([full_name])
+                if not scope.is_interrupted:  # Otherwise the next run repeats only this attempt.
+                    steps.journal.forget([full_name])
                 if scope.failure_name:
                     # Otherwise a later run would try its steps again, and could take another branch. The failure is
                     # named after a step, because coroutines can reach their retries in another order in each run.
