@@ -36,8 +36,10 @@ ROUNDS = max(4, TASKS // 2500)
 ROUNDS_PER_REPLACEMENT = max(2, ROUNDS // 10)
 #: The growth of a process that is allowed in the second half: caches fill, and pools have spare connections.
 ALLOWED_GROWTH = {"memory_mb": 10, "descriptors": 12, "threads": 4}
-#: Using a feature leaves a few entries for the whole plan. Metric files are merged once there are 16.
-ALLOWED_ENTRIES, ALLOWED_METRIC_FILES = 3, 16
+#: Using a feature leaves a few entries for the whole plan.
+ALLOWED_ENTRIES = 3
+#: Metric files are merged once there are 16. One table holds the plan's four markers, which Redis keeps in four keys.
+ALLOWED_BY_SUFFIX = {".book": 16, "celeriac_documents": 4}
 PLAN = """
 [celeriac]
 name = "endurance"
@@ -161,11 +163,11 @@ def cpu_seconds() -> float:
 
 
 def excess(counts: Counter[str], initial: Counter[str]) -> dict[str, int]:
-    return {
-        kind: count
-        for kind, count in (counts - initial).items()
-        if count > (ALLOWED_METRIC_FILES if kind.endswith(".book") else ALLOWED_ENTRIES)
-    }
+    def allowed(kind: str) -> int:
+        exceptions = (count for suffix, count in ALLOWED_BY_SUFFIX.items() if kind.endswith(suffix))
+        return next(exceptions, ALLOWED_ENTRIES)
+
+    return {kind: count for kind, count in (counts - initial).items() if count > allowed(kind)}
 
 
 def start_worker(shop, replica: int):
