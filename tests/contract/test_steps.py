@@ -1409,8 +1409,9 @@ async def fail_while_stopping(stop_worker):
 
     async def charge():
         has_started.set()
-        while CURRENT_RUN.get().steps.session.stop is None:
-            await asyncio.sleep(0.01)
+        async with asyncio.timeout(60):
+            while CURRENT_RUN.get().steps.session.stop is None:
+                await asyncio.sleep(0.01)
         raise OSError
 
     async def stop():
