@@ -220,9 +220,7 @@ class UniqueTaskCoordinator:
                 name, rule, task_id, _message_revision(message), starts=starts
             )
             self._publish_waiting_duplicate(name, decision.to_send)
-            # An operator who replays a dead letter wants it to run.
-            may_be_superseded = message.merge is not None and not message.generation
-            if decision.runs and starts and may_be_superseded and rule.newest_wins:
+            if decision.runs and starts and self._yields_to_newer_calls(message):
                 newer_id = self.claims.record_newest_started_call(
                     name, task_id, self._context.place_of(message), is_holder=decision.is_holder
                 )
@@ -234,6 +232,15 @@ class UniqueTaskCoordinator:
             ).because("duplicate") from error
         if newer_id is not None or not decision.runs:
             raise Superseded(newer_id or task_id)
+
+    def _yields_to_newer_calls(self, message: TaskMessage) -> bool:
+        # An operator who replays a dead letter wants it to run.
+        if message.merge is None or message.generation:
+            return False
+        policy = self._context.policy_for_task(message.name)
+        if policy.unique is None and policy.debounce is None:
+            return False  # The plan has changed, and the former one may not have allowed this.
+        return duplicate_rule_from_policy(policy).newest_wins
 
     def end_claim_on_success(self, message: TaskMessage) -> None:
         """End the claim of a task before its result becomes visible.
