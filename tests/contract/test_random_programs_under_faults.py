@@ -169,8 +169,8 @@ class Storm:
 @pytest.fixture
 def storm(tmp_path: Path, coordination_url: str, monkeypatch) -> Iterator[Storm]:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 0)
-    monkeypatch.setattr(cancelling, "query_stopping_tasks", lambda *_: {})
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0)
+    monkeypatch.setattr(cancelling.stopping, "query_stopping_tasks", lambda *_: {})
     Path("effects").mkdir()
     with closing(Shop(tmp_path, coordination_url)) as shop:
         monkeypatch.setattr(shop.flow.context.late_requests, "add", lambda _: None)  # The command exits.

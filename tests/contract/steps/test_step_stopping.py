@@ -79,7 +79,7 @@ def test_cancel_reaches_a_sleeping_task_on_a_broker_that_cannot_remove_it(shop, 
 
     result = load.delay()
     shop.drain()
-    monkeypatch.setattr(cancelling, "supports_remote_control", lambda app: False)
+    monkeypatch.setattr(cancelling.stopping, "supports_remote_control", lambda app: False)
     monkeypatch.setattr(PendingTasks, "remove", lambda *_, **__: SimpleNamespace(ids=(), gaps=()))
     assert cancelling.cancel(shop.plan, shop.app, [result.id]).told == (result.id,)
     shop.wake()

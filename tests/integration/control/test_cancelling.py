@@ -141,7 +141,7 @@ def test_next_worker_completes_an_interrupted_revocation(shop, app, monkeypatch)
 
 @pytest.mark.full
 def test_task_that_goes_on_running_is_not_reported_as_stopped(shop, app, monkeypatch):
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 2.0)
     shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
     for replica in "12":
         shop.start_celeriac("worker", "web", "--replica", replica).wait_for_log("ready.", within=60)
@@ -199,7 +199,7 @@ def test_a_task_cancelled_after_its_worker_died_does_not_run_again(shop, app):
 
 @pytest.mark.full(except_for=["sqlite"])
 def test_task_that_cannot_be_interrupted_is_reported_as_ended(shop, app, monkeypatch):
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 60.0)
     shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
     shop.start_celeriac("worker", "web")
     running = app.send_task("shop.sleep", [2], queue="default")
@@ -212,7 +212,7 @@ def test_task_that_cannot_be_interrupted_is_reported_as_ended(shop, app, monkeyp
 
 @pytest.mark.full(except_for=["sqlite"])
 def test_interrupted_task_is_reported_as_stopped(shop, app, monkeypatch):
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 60.0)
     shop.start_celeriac("worker", "web").wait_for_log("ready.")
     running = app.send_task("shop.sleep", [600], queue="default")
     eventually((shop.folder / "asleep").exists)
@@ -422,7 +422,7 @@ def test_prefix_of_a_canvas_id_cancels_its_tasks(shop, app):
 
 @pytest.mark.full(except_for=["sqlite"])
 def test_cancelled_steps_are_not_started_by_a_task_that_goes_on_running(shop, app, monkeypatch):
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0.1)
     shop.write("celeriac.toml", PLAN.replace('"processes"', '"threads"'))
     job = (app.signature("shop.hold", queue="default") | step(app, "second") | step(app, "third")).delay()
     fan = (step(app, "first") | group(step(app, "unwanted"), step(app, "sibling"))).delay()
@@ -444,7 +444,7 @@ def test_cancelled_steps_are_not_started_by_a_task_that_goes_on_running(shop, ap
 
 
 def test_actions_report_the_tasks_that_rabbitmq_hides(project, rabbitmq_server, monkeypatch):
-    monkeypatch.setattr(cancelling, "_STOP_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0.1)
     environ = {"SHOP_BROKER": rabbitmq_server.new_vhost(), "SHOP_RESULTS": "sqlite:///.celeriac/results.db"}
     for name, value in environ.items():
         monkeypatch.setenv(name, value)

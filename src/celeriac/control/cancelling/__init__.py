@@ -1,0 +1,38 @@
+"""Cancellation of tasks in any store, and purging of queues."""
+
+from celeriac.control.cancelling.by_filter import (
+    cancel_matching,
+    find_cancellable_task_ids,
+    find_cancellable_tasks,
+    narrow_filter_to_key,
+    task_filter,
+)
+from celeriac.control.cancelling.by_id import cancel, revoke_unsent_steps
+from celeriac.control.cancelling.lookups import unsupported_operation_error
+from celeriac.control.cancelling.purging import (
+    count_purgeable_tasks,
+    get_purgeable_queue_report,
+    purge,
+    purge_queues_at_start,
+)
+from celeriac.control.cancelling.results import CancelResult, MatchingTaskIds, PurgeResult
+from celeriac.control.cancelling.stopping import find_still_running
+
+__all__ = [
+    "CancelResult",
+    "MatchingTaskIds",
+    "PurgeResult",
+    "cancel",
+    "cancel_matching",
+    "count_purgeable_tasks",
+    "find_cancellable_task_ids",
+    "find_cancellable_tasks",
+    "find_still_running",
+    "get_purgeable_queue_report",
+    "narrow_filter_to_key",
+    "purge",
+    "purge_queues_at_start",
+    "revoke_unsent_steps",
+    "task_filter",
+    "unsupported_operation_error",
+]

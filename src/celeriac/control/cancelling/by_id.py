@@ -1,0 +1,160 @@
+"""Cancels what an id stands for: a task, or the unfinished tasks of a chain, a group or a chord."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+from celery.states import READY_STATES, SUCCESS
+
+from celeriac.app.pending import PendingTasks
+from celeriac.app.setup.broker_selection import supports_remote_control
+from celeriac.control.acting import audited_action, describe_by_id_or_count
+from celeriac.control.cancelling.lookups import (
+    find_held_tasks,
+    read_result_state,
+)
+from celeriac.control.cancelling.results import (
+    CancelResult,
+    with_missed_children,
+)
+from celeriac.control.cancelling.stopping import cancel_or_compensate
+from celeriac.control.explaining.results import read_backend_result
+from celeriac.control.fleet.worker_queries import (
+    open_remote_control,
+)
+from celeriac.control.listing.following import follow_ids
+from celeriac.control.listing.membership import UNDECODABLE
+from celeriac.pending import TaskFilter
+from celeriac.plan import Plan
+from celeriac.schedule.sending import has_result_backend
+from celeriac.steps.journals.administration import (
+    noting_missed_children,
+)
+from celeriac.units import format_count
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: A canvas advances while it is being searched, so one search can miss a task that is being sent.
+_CANVAS_SEARCHES = 2
+_UNFOLLOWED_WARNING = (
+    "If an id is that of a chain, group or chord, its other tasks still run. "
+    "On this broker, finding them requires [records]."
+)
+
+
+def cancel(
+    plan: Plan, app: Celery, ids: Sequence[str], *, is_patient: bool = False, follows: bool = True
+) -> CancelResult:
+    """Cancel tasks by id, in any state. Wait up to five seconds for running tasks to stop.
+
+    A task that is already running its `on_cancel` functions is ended, unless `is_patient` is set.
+    The id of a chain, a group or a chord cancels its unfinished tasks, unless `follows` is false.
+
+    Raises:
+        BrokerError: If a task may be at the broker, and the broker is unreachable or cannot cancel tasks.
+    """
+    with (
+        audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
+        PendingTasks(plan, lambda: app) as pending,
+        noting_missed_children() as missed,
+    ):
+        cancelled = cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
+        if follows:
+            cancelled = _cancel_canvases(plan, app, pending, cancelled, is_patient=is_patient)
+        entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
+        return with_missed_children(cancelled, missed)
+
+
+def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
+    """Revoke the later steps of a canvas. Otherwise a task that cannot be interrupted would go on to start them."""
+    if (steps := sorted(ids)) and supports_remote_control(app):
+        with open_remote_control(plan, app) as control:
+            control.revoke(steps)
+
+
+def _cancel_canvases(
+    plan: Plan, app: Celery, pending: PendingTasks, result: CancelResult, *, is_patient: bool
+) -> CancelResult:
+    """Follow the ids for which no message was found, cancel the tasks that they lead to, and add these to `result`."""
+    # A result can be FAILURE or REVOKED while earlier tasks of the canvas are still running.
+    unsuccessful = [name for name in result.ended if read_result_state(app, name) != SUCCESS]
+    names = [*result.unknown, *unsuccessful]
+    if not pending.broker.admin.is_searchable:
+        names += [*result.stopped, *result.told]
+    if not names or not supports_remote_control(app):
+        return result
+    members: dict[str, set[str]] = {}
+    handled = {*result.ids, *result.ended}
+    revoked: set[str] = set()
+    for _ in range(_CANVAS_SEARCHES):
+        found, gaps = follow_ids(plan, app, names)
+        sent: set[str] = set()
+        unsent: set[str] = set()
+        for name, tasks in found.items():
+            if tasks.sent or name not in result.ended:
+                members.setdefault(name, set()).update(tasks.sent, tasks.unsent)
+                sent |= tasks.sent
+                unsent |= tasks.unsent
+        revoke_unsent_steps(plan, app, unsent - sent - revoked)
+        revoked |= unsent - sent
+        more = cancel_or_compensate(plan, app, pending, sorted(sent - handled), is_patient=is_patient)
+        if more.unknown:
+            # Only the history knows these tasks, because their workers have acknowledged them early.
+            terminated = _terminate(plan, app, more.unknown)
+            more = msgspec.structs.replace(more, told=(*more.told, *terminated))
+        handled |= sent
+        result = _with_members(result, more)
+
+    only_revoked = sorted(revoked - set(result.ids))
+    prevented = [task_id for task_id in only_revoked if _end_unsent_step(app, task_id)]
+    cancelled = {*result.ids, *prevented}
+    followed = {name for name, ids in members.items() if ids & cancelled}
+    recognized = [name for name in result.unknown if name in members]
+    ended = [*result.ended, *recognized]
+    may_have_missed_members = followed and set(gaps) - {UNDECODABLE}
+    # If a store was unavailable to the removal, the result already says so.
+    unseen = result.unseen or tuple(gaps)
+    can_follow = pending.broker.admin.is_searchable or plan.records is not None
+    if not can_follow:
+        unseen += (_UNFOLLOWED_WARNING,)
+    return msgspec.structs.replace(
+        result,
+        unsent=tuple(prevented),
+        ended=tuple(name for name in ended if name not in followed),
+        unknown=tuple(name for name in result.unknown if name not in members),
+        unseen=unseen,
+        is_complete=result.is_complete and not may_have_missed_members,
+    )
+
+
+def _terminate(plan: Plan, app: Celery, ids: Sequence[str]) -> list[str]:
+    """Tell the workers to stop those of the tasks that they are holding, and return their ids."""
+    held = find_held_tasks(plan, app, TaskFilter(ids=frozenset(ids)), None)
+    if held:
+        with open_remote_control(plan, app) as control:
+            control.revoke(held, terminate=True)
+    return held
+
+
+def _end_unsent_step(app: Celery, task_id: str) -> bool:
+    """Store REVOKED, which only a running worker would do. Return False if the step has succeeded after all."""
+    stored = read_backend_result(app, task_id)
+    if stored.state not in READY_STATES and stored.unseen is None and has_result_backend(app):
+        app.backend.mark_as_revoked(task_id, "revoked")
+    return stored.state != SUCCESS
+
+
+def _with_members(result: CancelResult, members: CancelResult) -> CancelResult:
+    """Add the cancelled tasks of a canvas. Nobody has named them, so those that ended in the meantime are left out."""
+    return msgspec.structs.replace(
+        result,
+        withdrawn=result.withdrawn + members.withdrawn,
+        stopped=result.stopped + members.stopped,
+        told=result.told + members.told,
+        compensating=result.compensating + members.compensating,
+        unseen=tuple(dict.fromkeys(result.unseen + members.unseen)),
+        is_complete=result.is_complete and members.is_complete,
+    )

@@ -1,0 +1,99 @@
+"""The outcomes of a cancellation and of a purge."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from celeriac.redaction import shell_quote
+from celeriac.steps.journals.administration import (
+    MissedChildren,
+)
+from celeriac.units import format_count
+
+
+class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a cancellation, as task ids.
+
+    Attributes:
+        withdrawn: Tasks that were waiting, and were revoked and removed.
+        stopped: Tasks that a worker was holding, and has stopped.
+        told: Tasks that the workers were told to stop, and that have not been seen to end.
+        compensating: Tasks that were asked to run their `on_cancel` functions, after which they end as revoked.
+        unsent: Later steps of a named chain, group or chord, which were revoked before they started.
+        ended: Tasks that had already finished, or that ran to completion anyway.
+        unknown: Tasks that were not found.
+        unseen: One sentence for each store that could not be searched, and for children that were missed.
+        is_complete: False if a store was unavailable, so that the cancellation should be repeated.
+    """
+
+    withdrawn: tuple[str, ...] = ()
+    stopped: tuple[str, ...] = ()
+    told: tuple[str, ...] = ()
+    compensating: tuple[str, ...] = ()
+    unsent: tuple[str, ...] = ()
+    ended: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    unseen: tuple[str, ...] = ()
+    is_complete: bool = True
+
+    @property
+    def ids(self) -> tuple[str, ...]:
+        """The tasks that will not run, or not to completion."""
+        return (*self.withdrawn, *self.stopped, *self.told, *self.compensating, *self.unsent)
+
+    @property
+    def count(self) -> int:
+        """The number of tasks that will not run, or not to completion."""
+        return len(self.ids)
+
+
+class MatchingTaskIds(msgspec.Struct, frozen=True):
+    """The ids that a filter selects, and one sentence for each store that could not be searched."""
+
+    ids: list[str]
+    unseen: tuple[str, ...] = ()
+
+
+class PurgeResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The outcome of a purge.
+
+    Attributes:
+        revoked: Tasks that were removed and recorded as revoked.
+        deleted: Messages that were deleted without storing a result.
+        held: Tasks that workers are holding and will run, or None if the broker does not report that.
+        unseen: One sentence for each store that may still hold tasks of the queue.
+        is_complete: False if a store was unavailable, so that the purge should be repeated.
+        warning: Says so if the broker may also have deleted tasks that were sent during the purge.
+    """
+
+    queue: str
+    revoked: int
+    deleted: int
+    held: int | None
+    unseen: tuple[str, ...] = ()
+    is_complete: bool = True
+    warning: str | None = None
+
+
+_Result = TypeVar("_Result", CancelResult, PurgeResult)
+
+
+def with_missed_children(result: _Result, missed: MissedChildren) -> _Result:
+    unseen = list(result.unseen)
+    unseen += [
+        f"Task {task_id} or its children may not have been cancelled: {error}. "
+        f"Run `celeriac cancel {shell_quote(task_id)}` again."
+        for task_id, error in missed.errors.items()
+    ]
+    if missed.unreachable:
+        unseen.append(
+            f"The broker cannot remove or stop {format_count(missed.unreachable, 'child task')}. Workers discard "
+            "those that are queued. Those that are running continue to their next checkpoint or their end."
+        )
+    is_complete = result.is_complete and not missed.errors
+    if is_complete:
+        for confirm in missed.confirmations:
+            confirm()
+    return msgspec.structs.replace(result, unseen=tuple(unseen), is_complete=is_complete)

@@ -1,0 +1,233 @@
+"""Removes or stops single tasks, and waits for them to end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import msgspec
+from celery.states import READY_STATES, REVOKED
+
+from celeriac.app.pending import PendingTasks
+from celeriac.app.setup.broker_selection import supports_remote_control
+from celeriac.control.cancelling.lookups import (
+    find_search_failure,
+    read_result_state,
+    unsupported_operation_error,
+)
+from celeriac.control.cancelling.results import (
+    CancelResult,
+)
+from celeriac.control.fleet.worker_queries import (
+    open_remote_control,
+    query_running_and_reserved_tasks,
+    query_stopping_tasks,
+)
+from celeriac.errors import CoordinationError
+from celeriac.flow import get_flow_control
+from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult, UnavailableStore
+from celeriac.plan import Plan
+from celeriac.steps.journals.administration import (
+    cancel_journals,
+    find_unfinished,
+    repeat_cancellation,
+    request_compensation,
+)
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: How long `cancel` waits for a worker to stop a task.
+_STOP_TIMEOUT_S = 5.0
+_POLL_S = 0.1
+
+
+def cancel_or_compensate(
+    plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str], *, is_patient: bool = False
+) -> CancelResult:
+    flow, compensating = get_flow_control(app), []
+    unfinished: set[str] = set()
+    has_store = False
+    outage = None
+    try:
+        has_store = bool(ids) and flow.coordination_store_exists()
+        if has_store:
+            unfinished = find_unfinished(flow.context, ids)
+            compensating = request_compensation(
+                flow, ids, partial(_has_ended, app, pending), is_patient=is_patient
+            )
+    except CoordinationError as error:
+        outage = error
+    others = [task_id for task_id in ids if task_id not in compensating]
+    cancelled = (
+        _cancel_tasks_by_id(plan, app, pending, others, unfinished, outage) if others else CancelResult()
+    )
+    if has_store and outage is None:
+        just_stopped = unfinished.difference(cancelled.ended)
+        repeat_cancellation(flow, [task_id for task_id in others if task_id not in just_stopped])
+    return msgspec.structs.replace(cancelled, compensating=tuple(compensating))
+
+
+def find_still_running(plan: Plan, app: Celery, cancelled: CancelResult) -> list[str]:
+    """Return the tasks that were told to stop, and that the broker or a worker reports as running."""
+    if not cancelled.told or not supports_remote_control(app):
+        return []
+    with PendingTasks(plan, lambda: app) as pending:
+        if pending.broker.admin.is_searchable:
+            tasks = (pending.find(task_id).task for task_id in cancelled.told)
+            return [task.id for task in tasks if task is not None and task.state == "running"]
+    running = {task.id for task in query_running_and_reserved_tasks(plan, app) if task.is_running}
+    return [task_id for task_id in cancelled.told if task_id in running]
+
+
+def _cancel_tasks_by_id(  # noqa: PLR0912 - each stage narrows the ids that the previous one has left
+    plan: Plan,
+    app: Celery,
+    pending: PendingTasks,
+    ids: Sequence[str],
+    unfinished: set[str],
+    outage: CoordinationError | None,
+) -> CancelResult:
+    """Remove or stop tasks that have nothing to compensate.
+
+    Args:
+        unfinished: Those whose checkpoints show that they exist, even while no search finds their message.
+        outage: Why the checkpoints could not be read. A blocked task may have to compensate, so it then stays.
+    """
+    # A stored result does not prove that an id is not pending, because ids can be reused.
+    removal = pending.remove(TaskFilter(ids=frozenset(ids)), coordination_error=outage)
+    withdrawn = tuple(task_id for task_id in ids if task_id in removal.ids)
+    remaining = [task_id for task_id in ids if task_id not in removal.ids]
+    broker_gap = find_search_failure(pending.broker.name, removal.gaps)
+    is_broker_available = True
+    if broker_gap is not None and not broker_gap.is_unsupported:
+        is_broker_available = False
+        if not withdrawn:
+            raise broker_gap.error
+
+    # A resumable task can have a second message. A task that seems to have ended can be one whose removal has failed.
+    unavailable = []
+    if remaining or not unfinished.isdisjoint(withdrawn):
+        unavailable = _outages_among(removal.gaps)
+    ended = [task_id for task_id in remaining if _has_ended(app, pending, task_id)]
+    remaining = [task_id for task_id in remaining if task_id not in ended]
+    # Workers store REVOKED for any id that they are sent, so leave out the ids that are known not to exist.
+    lookups = {task_id: pending.find(task_id) for task_id in remaining}
+    held = []
+    for task_id, lookup in lookups.items():
+        if not unavailable:
+            unavailable = _outages_among(lookup.gaps)
+        is_blocked = lookup.task is not None and lookup.task.state == "blocked"
+        if is_blocked and outage is not None:
+            continue
+        if task_id in unfinished or _task_may_be_pending(lookup, pending):
+            held.append(task_id)
+
+    resumable: list[str] = []
+    if held and not supports_remote_control(app):
+        # A resumable task learns of it from the coordination store.
+        flow = get_flow_control(app)
+        if flow.coordination_store_exists():
+            resumable = cancel_journals(flow.context, held)
+        remaining = [task_id for task_id in remaining if task_id not in resumable]
+        if not (withdrawn or resumable):
+            raise unsupported_operation_error(
+                app, "cancel individual tasks", "empty the queue with `celeriac purge`, or let them run"
+            )
+        held = []
+        if remaining:
+            unavailable = list(removal.gaps)
+
+    if not is_broker_available:
+        held = []
+    elif (held or withdrawn) and supports_remote_control(app):
+        # Include the withdrawn tasks, because a worker may hold an earlier attempt or a duplicate of one.
+        with open_remote_control(plan, app) as control:
+            control.revoke([*held, *withdrawn], terminate=True)
+
+    stopped, stopping, completed = _wait_for_revoked_tasks(plan, app, pending, held, lookups)
+    return CancelResult(
+        withdrawn=withdrawn,
+        stopped=tuple(stopped),
+        told=(*stopping, *resumable),
+        ended=(*ended, *completed),
+        unknown=tuple(task_id for task_id in remaining if task_id not in held),
+        unseen=tuple(map(str, unavailable)),
+        is_complete=not unavailable,
+    )
+
+
+def _wait_for_revoked_tasks(
+    plan: Plan,
+    app: Celery,
+    pending: PendingTasks,
+    ids: Sequence[str],
+    lookups: Mapping[str, TaskLookupResult],
+) -> tuple[list[str], list[str], list[str]]:
+    """Return the tasks that have stopped, those that have yet to stop, and those that have run to their end."""
+    deadline = time.monotonic() + _STOP_TIMEOUT_S
+    gone, still_running = _wait_until_tasks_end(app, pending, ids, deadline)
+    last_seen = {task_id: lookups[task_id].task for task_id in gone}
+    cleaning_up = _wait_for_cleanup(plan, app, last_seen, deadline)
+    gone = [task_id for task_id in gone if task_id not in cleaning_up]
+    # Not every executor can interrupt a running task.
+    completed = [task_id for task_id in gone if read_result_state(app, task_id) in READY_STATES - {REVOKED}]
+    stopped = [task_id for task_id in gone if task_id not in completed]
+    return stopped, [*still_running, *cleaning_up], completed
+
+
+def _outages_among(gaps: Iterable[UnavailableStore]) -> list[UnavailableStore]:
+    return [gap for gap in gaps if not gap.is_unsupported]
+
+
+def _task_may_be_pending(lookup: TaskLookupResult, pending: PendingTasks) -> bool:
+    return lookup.task is not None or pending.broker.name not in lookup.searched
+
+
+def _has_ended(app: Celery, pending: PendingTasks, task_id: str) -> bool:
+    state = read_result_state(app, task_id)
+    if state != REVOKED:
+        return state in READY_STATES
+    # Every worker stores REVOKED when it hears of a revocation, even if another one goes on running the task.
+    task = pending.find(task_id).task
+    return task is None or task.state != "running"
+
+
+def _wait_until_tasks_end(
+    app: Celery, pending: PendingTasks, ids: Sequence[str], deadline: float
+) -> tuple[list[str], list[str]]:
+    """Return the tasks that end before a monotonic deadline, and those that do not."""
+    remaining = list(ids)
+    while True:
+        # A task without a stored result has ended when its message is gone.
+        remaining = [
+            task_id
+            for task_id in remaining
+            if not _has_ended(app, pending, task_id) and _task_may_be_pending(pending.find(task_id), pending)
+        ]
+        if not remaining or time.monotonic() > deadline:
+            return [task_id for task_id in ids if task_id not in remaining], remaining
+        time.sleep(_POLL_S)
+
+
+def _wait_for_cleanup(
+    plan: Plan, app: Celery, tasks: Mapping[str, PendingTask | None], deadline: float
+) -> list[str]:
+    """Return the tasks that are still cleaning up at the deadline. A worker reports a termination before that.
+
+    Args:
+        tasks: Where each task was before it was terminated, or None if the broker cannot tell.
+    """
+    workers: set[str] | None = {task.worker for task in tasks.values() if task and task.worker}
+    if None in tasks.values():
+        workers = None
+    while workers is None or workers:
+        replies = query_stopping_tasks(plan, app, None if workers is None else sorted(workers))
+        stopping = [task_id for task_id in tasks if task_id in replies]
+        if not stopping or time.monotonic() > deadline:
+            return stopping
+        workers = {replies[task_id] for task_id in stopping}
+        time.sleep(_POLL_S)
+    return []
