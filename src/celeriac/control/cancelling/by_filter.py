@@ -18,11 +18,7 @@ from celeriac.control.cancelling.lookups import (
     get_queue_report,
     unsupported_operation_error,
 )
-from celeriac.control.cancelling.results import (
-    CancelResult,
-    MatchingTaskIds,
-    with_missed_children,
-)
+from celeriac.control.cancelling.results import CancelResult, MatchingTaskIds, with_missed_children
 from celeriac.control.cancelling.stopping import cancel_or_compensate
 from celeriac.control.listing.filters import TaskQuery
 from celeriac.control.listing.search import KEYS_UNKNOWN, open_search
@@ -30,9 +26,7 @@ from celeriac.control.runs import key_headers
 from celeriac.pending import TaskFilter, UnavailableStore
 from celeriac.plan import Plan
 from celeriac.runtime import effective_task_policy, runtime_of
-from celeriac.steps.journals.administration import (
-    noting_missed_children,
-)
+from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
 
 if TYPE_CHECKING:

@@ -13,9 +13,7 @@ from celeriac.control.broker import (
     unknown_queue_error,
 )
 from celeriac.control.explaining.results import read_backend_result
-from celeriac.control.fleet.worker_queries import (
-    query_running_and_reserved_tasks,
-)
+from celeriac.control.fleet.worker_queries import query_running_and_reserved_tasks
 from celeriac.errors import BrokerError
 from celeriac.pending import TaskFilter, UnavailableStore
 from celeriac.plan import Plan

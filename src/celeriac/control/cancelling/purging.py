@@ -9,25 +9,15 @@ import msgspec
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control.acting import audited_action
-from celeriac.control.broker import (
-    QueueReport,
-)
-from celeriac.control.cancelling.lookups import (
-    find_search_failure,
-    get_queue_report,
-)
-from celeriac.control.cancelling.results import (
-    PurgeResult,
-    with_missed_children,
-)
+from celeriac.control.broker import QueueReport
+from celeriac.control.cancelling.lookups import find_search_failure, get_queue_report
+from celeriac.control.cancelling.results import PurgeResult, with_missed_children
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.steps.journals.administration import (
-    noting_missed_children,
-)
+from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
 
 if TYPE_CHECKING:

@@ -7,9 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from celeriac.redaction import shell_quote
-from celeriac.steps.journals.administration import (
-    MissedChildren,
-)
+from celeriac.steps.journals.administration import MissedChildren
 from celeriac.units import format_count
 
 
@@ -25,7 +23,8 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         ended: Tasks that had already finished, or that ran to completion anyway.
         unknown: Tasks that were not found.
         unseen: One sentence for each store that could not be searched, and for children that were missed.
-        is_complete: False if a store was unavailable, so that the cancellation should be repeated.
+        is_complete: False if a store was unavailable, so that the cancellation should be repeated, or if tasks of a
+            chain, group or chord may have been missed.
     """
 
     withdrawn: tuple[str, ...] = ()

@@ -17,9 +17,7 @@ from celeriac.control.cancelling.lookups import (
     read_result_state,
     unsupported_operation_error,
 )
-from celeriac.control.cancelling.results import (
-    CancelResult,
-)
+from celeriac.control.cancelling.results import CancelResult
 from celeriac.control.fleet.worker_queries import (
     open_remote_control,
     query_running_and_reserved_tasks,
