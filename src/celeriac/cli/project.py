@@ -366,6 +366,9 @@ def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
             err=err,
         )
         return
+    if adoption.differences:
+        echo("\nNext: resolve the differences above. Until then, keep your present commands.", err=err)
+        return
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
     if adoption.sender_line is not None and adoption.sender_file is not None:
         echo("Or keep those commands: add that line, and run celeriac recorder beside them.", err=err)

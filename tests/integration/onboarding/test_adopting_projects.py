@@ -422,6 +422,7 @@ def test_settings_that_are_not_preserved_are_listed_as_a_failure(place):
     done = place.celeriac("adopt", within=90)
     assert done.returncode == 1
     assert "These differ:" in done.stdout
+    assert "then celeriac up" not in done.stdout
     assert "the setup of manage.py: 'runs' → 'does not run'" in done.stdout
     assert "worker_concurrency" in done.stdout
 
