@@ -233,18 +233,45 @@ def test_copy_of_a_deployment_does_not_take_its_work(deploy, redis_server, tmp_p
         assert move_coordination(staging.plan, redis_server.url, lambda: staging.app).schedules == ("daily",)
 
 
-def test_new_plan_with_other_records_moves_a_named_broker_while_its_workers_run(
-    deploy, redis_server, postgres_url, tmp_path, monkeypatch
+@pytest.fixture
+def running_workers(monkeypatch):
+    monkeypatch.setattr("celeriac.control.storage.moving._has_consumers", lambda *_: True)
+
+
+@pytest.mark.usefixtures("running_workers")
+@pytest.mark.parametrize("difference", ["state", "environment"])
+def test_live_broker_is_moved_only_to_where_its_own_deployment_began_to_move_it(
+    deploy, redis_server, postgres_url, tmp_path, difference
+):
+    old = deploy(**{difference: postgres_url if difference == "state" else "production"})
+    record_stores(old.plan)
+    new = Plan(folder=tmp_path, broker=redis_server.database(5), environments=("production",))
+    with pytest.raises(CommandError, match="UP-136"):
+        move_between_brokers(new, redis_server.url, new.broker)
+
+    move_between_brokers(old.plan, redis_server.url, new.broker)
+    old.b.delay()
+
+    with pytest.raises(CommandError, match="UP-136"):
+        move_between_brokers(new, redis_server.url, redis_server.database(6))
+    assert move_between_brokers(new, redis_server.url, new.broker).queues == {"celery": 1}
+
+
+@pytest.mark.usefixtures("running_workers")
+def test_live_broker_is_moved_by_its_successor_and_not_by_a_copy(
+    deploy, redis_server, postgres_url, tmp_path
 ):
     old = deploy(state=postgres_url)
     record_stores(old.plan)
     old.b.delay()
-    monkeypatch.setattr("celeriac.control.storage.moving._has_consumers", lambda *_: True)
-    new = Plan(folder=tmp_path, broker=redis_server.database(5))
+    copy = Plan(folder=shutil.copytree(old.plan.folder, tmp_path / "copy"), broker=redis_server.database(6))
+    record_stores(copy)
+    successor = Plan(folder=tmp_path, broker=redis_server.database(5), state=postgres_url)
+    record_stores(successor)
 
-    moved = move_between_brokers(new, redis_server.url, new.broker)
-
-    assert sum(moved.queues.values()) == 1
+    with pytest.raises(CommandError, match="UP-136"):
+        move_between_brokers(copy, redis_server.url, copy.broker)
+    assert move_between_brokers(successor, redis_server.url, successor.broker).queues == {"celery": 1}
 
 
 def test_renamed_host_is_no_change_of_state(deploy, redis_server, postgres_url, caplog):

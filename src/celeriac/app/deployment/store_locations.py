@@ -39,6 +39,10 @@ from celeriac.system.private_files import make_private_folder, replace_file_atom
 _WATCH_S = 7 * 86_400.0
 _RECORD_TIMEOUT_S = 5.0
 _MAX_LOCATIONS = 30
+#: Stores that one plan has replaced together are marked within this time.
+_SAME_CHANGE_S = 1.0
+#: In place of a store's name: the deployment has begun to move its broker. The URL is a digest of both brokers.
+_MOVE = "move"
 #: A former store is "left" until it has been found "empty". Nothing looks at a "forgotten" one.
 Status = Literal["used", "left", "empty", "forgotten"]
 
@@ -199,6 +203,37 @@ class StoreLocations:
     def has_any(self, urls: set[str]) -> bool:
         """Return whether one of these recorded URLs is a store of the plan."""
         return any(_recorded_url(store.url) in urls for store in stores_of(self._plan))
+
+    def knows_broker(self) -> bool:
+        """Return whether the deployment has used the plan's broker."""
+        return ("broker", _recorded_url(self._plan.broker)) in self._known
+
+    def has_used_other_state(self, plan: Plan) -> bool:
+        """Return whether the broker was last used with a `state` server that neither this plan nor `plan` has."""
+        broker = self._known.get(("broker", _recorded_url(self._plan.broker)))
+        if broker is None:
+            return False
+        own = {_recorded_url(self._plan.state), _recorded_url(plan.state)}
+        for state in self._known.values():
+            if state.name != "state" or state.url in own or is_host_local_store(state.url):
+                continue
+            if state.status == "used":
+                return True
+            # The first process of a copy marks both as left, in the record that came with the database.
+            if broker.status != "used" and state.changed_at > broker.changed_at - _SAME_CHANGE_S:
+                return True
+        return False
+
+    def note_move(self, target: str) -> None:
+        """Mark the broker as moving to `target`, which `save` stores."""
+        self.set_status(self._move_digest(target), "left", _MOVE)
+
+    def has_begun_move(self, target: str) -> bool:
+        """Return whether the deployment itself has begun to move its broker to `target`."""
+        return (_MOVE, self._move_digest(target)) in self._known
+
+    def _move_digest(self, target: str) -> str:
+        return short_sha256_digest(f"{_recorded_url(self._plan.broker)} {_recorded_url(target)}")
 
     def has_been_reached_at(self, url: str, earlier_url: str) -> bool:
         """Return whether the data at `url` has been reached under another URL, such as before its host was renamed."""

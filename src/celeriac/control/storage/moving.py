@@ -94,7 +94,7 @@ def move_between_brokers(
 
     Raises:
         CommandError: If both URLs are the same, if one of them is not a supported broker, or if limited tasks keep
-            running under a coordination store that is being left.
+            running under a coordination store that is being left, or if another deployment is using `source`.
         BrokerError: If a broker is unreachable.
     """
     old, new = _plans_of_brokers(plan, source, target)
@@ -104,6 +104,10 @@ def move_between_brokers(
     _require_two_reachable_brokers(old, new)
     new_flow = get_flow_control(new_app).context
     has_consumers = partial(_has_consumers, old, lambda: old_app)
+    if source in plan.broker_urls:
+        _record_own_move(old, target)
+    elif _is_foreign_broker(plan, old, target) and has_consumers():
+        raise _in_use_error(source)
     with (
         audited_action(plan, "move", f"{redacted(source)} to {redacted(target)}") as entry,
         PendingTasks(old, lambda: old_app) as pending,
@@ -247,6 +251,26 @@ def _move_coordination(
         return list_contents(old_flow, new_flow)
 
 
+def _record_own_move(old: Plan, target: str) -> None:
+    """Allow the plan that replaces `old` to continue this move, whichever stores it has."""
+    locations = StoreLocations(old)
+    if locations.knows_broker():
+        locations.note_move(target)
+        locations.save()
+
+
+def _is_foreign_broker(plan: Plan, old: Plan, target: str) -> bool:
+    """Return whether the broker of `old` is recorded as another deployment's, which has not begun this move."""
+    own = StoreLocations(old)
+    environments = {None, *plan.environments} - {plan.environment}
+    others = [StoreLocations(msgspec.structs.replace(old, environment=name)) for name in environments]
+    if any(record.has_begun_move(target) for record in (own, *others)):
+        return False
+    if own.knows_broker():
+        return own.has_used_other_state(plan)
+    return any(record.knows_broker() for record in others)
+
+
 def _is_in_use(plan: Plan) -> bool:
     """Return whether a worker or a beat is using a plan's coordination store."""
     with closing(FlowContext(plan)) as flow:
@@ -259,7 +283,8 @@ def _in_use_error(source: str) -> CommandError:
         "UP-136",
         "a running deployment with other stores is using this one. Nothing was moved.",
         at=redacted(source),
-        fix="if this deployment replaces that one, stop its workers and its beat, and repeat the command in a minute",
+        fix="if this deployment replaces that one, stop its workers and its beat, and repeat the command in a minute; "
+        "to move a broker while they run, first run `celeriac move --to URL` with that deployment's plan",
     )
 
 
