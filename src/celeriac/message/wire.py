@@ -83,6 +83,8 @@ TICKET = "x-celeriac-ticket"
 RESERVED = "x-celeriac-reserved"
 #: On a task that a worker has deferred: the `BlockedReason`.
 BLOCKED = "x-celeriac-blocked"
+#: On the same: when its own countdown ended, in microseconds. The deferral has replaced its `eta`.
+WAS_DUE = "x-celeriac-was-due"
 #: On a task that a worker did not know: when that first happened, in epoch seconds.
 UNKNOWN_SINCE = "x-celeriac-unknown"
 #: On a batch: the ids of its calls.
@@ -122,7 +124,7 @@ PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
     {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
-    | {CALL, RETRIED, DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, CHILDREN}
+    | {CALL, RETRIED, DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, WAS_DUE, CHILDREN}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
@@ -158,6 +160,7 @@ class Queried:
     place = PLACE
     revoked = REVOKED
     sent = SENT
+    was_due = WAS_DUE
 
 
 # Every plain task passes through these, so they take bare headers and run no Python code.

@@ -16,6 +16,7 @@ from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, Task
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
 from celeriac.message.received import name_running_call, update_received
+from celeriac.message.task import epoch_seconds
 from celeriac.protocols import BoundTask
 from celeriac.runtime import flow_of
 from celeriac.steps.journals.parked import check_after_parking
@@ -36,6 +37,9 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     if name := name_running_call(request):
         message.call = name
     message.deferrals = times = max(message.deferrals or 0, 0) + 1
+    # After any other deferral, the ETA is a limit's, and the task has been waiting for it.
+    if message.blocked in (None, "sleep") and (due_at := epoch_seconds(vars(request).get("eta"))):
+        message.was_due = int(due_at * 1e6)
     message.blocked = reason = deferral_reason(refusal)
     if run_id := delivery.get(RUN_ID):
         message.crashes = delivery.get("deliveries") or 0

@@ -27,7 +27,7 @@ class DeferredMessageCount(msgspec.Struct, frozen=True):
     """The number of a queue's tasks that workers have postponed for a rate limit, a circuit breaker or a deploy.
 
     Attributes:
-        first_sent_at: When the oldest was first sent, in epoch seconds, if that is known.
+        first_sent_at: When the oldest was first sent or its countdown ended, in epoch seconds, if that is known.
     """
 
     reason: DeferralReason

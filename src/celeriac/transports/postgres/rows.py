@@ -100,15 +100,16 @@ def receipt_of_key(key: str, copy: int = 0) -> str:
 
 
 def deferral_reason_and_send_time(headers: dict[str, Any]) -> tuple[str | None, float | None]:
-    """Return why a worker has deferred a delayed task, and when the task was first sent.
+    """Return why a worker has deferred a delayed task, and when it was first sent or its countdown ended.
 
     Any other delayed task counts as sent at its ETA, because `due` is cleared when it becomes ready.
     """
     message = TaskMessage(headers=headers)
-    reason, place = message.blocked, message.place
+    reason = message.blocked
     if reason not in DEFERRAL_REASONS:
         return None, message.due_at or None
-    return reason, place / 1e6 if place is not None and 0 < place < 2**63 else None
+    since_us = max(message.place or 0, message.was_due or 0)
+    return reason, since_us / 1e6 if 0 < since_us < 2**63 else None
 
 
 def encode_body(body: Body) -> bytes | None:

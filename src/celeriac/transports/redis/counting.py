@@ -101,6 +101,7 @@ def add_deferred_counts(server: Client, keys: KeyNames, state: QueueState) -> Qu
             _DELAYED_READ,
             _DELAYED_SAMPLED,
             2 * PAGE_BYTES,
+            wire.Queried.was_due,
         ),
     )
     deferred = tuple(

@@ -47,10 +47,13 @@ SELECT sent, CASE WHEN json_valid(CAST(envelope AS TEXT)) THEN json_extract(CAST
 FROM messages INDEXED BY ready WHERE {_READY} AND priority = :priority ORDER BY id LIMIT {_DELAYED_READ}
 """
 _IS_SAMPLED = "id IN (SELECT value FROM json_each(:ids))"
-#: The due time, the reason for deferral, the place and the id of some messages.
+#: The due time, the reason for deferral, the start of the wait and the id of some messages.
 _DEFERRALS = f"""
 SELECT due, json_extract(text, '$.headers."{wire.Queried.blocked}"'),
-    json_extract(text, '$.headers."{wire.Queried.place}"') / 1e6, id
+    max(
+        coalesce(json_extract(text, '$.headers."{wire.Queried.place}"') / 1e6, 0),
+        coalesce(json_extract(text, '$.headers."{wire.Queried.was_due}"') / 1e6, 0)
+    ), id
 FROM (
     SELECT id, due, CASE WHEN instr(CAST(envelope AS TEXT), '"{wire.Queried.blocked}"')
         AND json_valid(CAST(envelope AS TEXT)) THEN CAST(envelope AS TEXT) END AS text

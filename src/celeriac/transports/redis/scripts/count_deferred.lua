@@ -1,7 +1,8 @@
 -- Count the delayed messages that workers have deferred. Those that are due first are read, and the rest are sampled.
 -- KEYS: 1 the delayed set.
 -- ARGV: 1 and 2 the headers with the reason and the place, 3 the first rank, 4 the most messages to read in order,
---   5 the most to sample, 6 the most bytes for each of these two parts.
+--   5 the most to sample, 6 the most bytes for each of these two parts, 7 the header with the end of a countdown,
+--   which replaces an earlier place.
 -- Returns 1 if the counts are estimates, and for each reason its name, its count and its earliest place or 0.
 local function value_of(message, name, pattern)
   local _, last = string.find(message, '"' .. name .. '":', 1, true)
@@ -16,6 +17,7 @@ local function read(at_most, rank_of)
     local reason = value_of(message, ARGV[1], '^ ?"(%l+)"')
     if reason then
       local place = tonumber(value_of(message, ARGV[2], '^ ?(%d+)') or 0)
+      place = math.max(place, tonumber(value_of(message, ARGV[7], '^ ?(%d+)') or 0))
       counts[reason] = (counts[reason] or 0) + 1
       places[reason] = math.min(places[reason] or 2 ^ 53, place > 0 and place or 2 ^ 53)
     end
