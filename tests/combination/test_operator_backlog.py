@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from datetime import timedelta
 from itertools import product
 from types import ModuleType
 from unittest.mock import patch
@@ -27,10 +29,13 @@ import pytest
 import celeriac
 from celeriac.app.deployment.store_locations import record_stores
 from celeriac.cli.main import run
+from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.policies import backlogs
 from celeriac.control.policies.limit_usage import read_limit_groups
+from celeriac.coordination.permits import ConcurrencyPermitRequest
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
+from celeriac.flow.permits.leases import new_run_id
 from celeriac.security.encryption import new_key
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.inline import InlineWorker
@@ -330,6 +335,22 @@ def test_a_running_task_is_counted_under_its_key(open_shop):
     assert [(part.key, part.running) for part in groups[0].parts] == [("a:b!", 1)]
 
 
+@every_store
+def test_a_run_that_began_before_a_cap_counts_against_it(open_shop, monkeypatch):
+    monkeypatch.setattr("celeriac.flow.execution._SHARE_WAIT", timedelta(seconds=0.3))
+    shop = open_shop(LIMITS["shared"])
+    request = ConcurrencyPermitRequest("shop/limit/api", 3, "earlier", 1)
+    permit, _ = shop.flow.context.permits.acquire(request, new_run_id("acme"), timedelta(hours=1))
+    shop.send(4)
+    shop.change("acme", "--concurrency", "1")
+    shop.work(until=lambda: shop.runs()["bolt"] == 4)
+    assert shop.runs() == {"bolt": 4}
+    assert shop.waiting("blocked")["acme"] >= 2
+
+    shop.flow.dispatcher.release_permits([permit], timedelta())
+    shop.work(until=lambda: shop.runs()["acme"] == 4)
+
+
 RATES = {
     "own": Limit(TASK, 'rate = "1/h"'),
     "shared": Limit("api", 'limit = "api"\n[limits.api]\nrate = "1/h"'),
@@ -348,6 +369,25 @@ def test_a_backlog_follows_a_raised_rate_and_a_countdown_does_not(open_shop, rat
     shop.work(until=lambda: len(shop.ran) == 8)
     assert sorted(number for key, number in shop.ran if key == "acme") == [0, 1, 2, 3]
     assert shop.waiting("scheduled").total() == 1
+
+
+@every_store
+def test_the_wait_for_a_rate_begins_when_a_countdown_ends(open_shop):
+    shop = open_shop(RATES["own"])
+    shop.send(1)
+    due_at = time.time() + 0.5
+    shop.task.apply_async(("acme", 1), countdown=0.5)
+    shop.work(until=lambda: shop.waiting("blocked"))
+    blocked_at = time.time()
+    shop.change(None, "--rate", "2/h")
+    shop.work(
+        until=lambda: any(it.sent_at > blocked_at for it in shop.operator.pending(states=["blocked"]).tasks)
+    )
+
+    at_least_s = time.time() - blocked_at
+    reports = queue_reports_without_dead_letter_counts(shop.app.celeriac.plan)
+    (age_s,) = [report.oldest_blocked_s for report in reports if report.name == "default"]
+    assert at_least_s <= age_s <= time.time() - due_at
 
 
 @every_store

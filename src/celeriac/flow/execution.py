@@ -25,7 +25,7 @@ from celeriac.flow.messages import (
     ticket_of,
 )
 from celeriac.flow.permits.dispatcher import reservation_ttl
-from celeriac.flow.permits.leases import HeldPermitLeases, new_run_id
+from celeriac.flow.permits.leases import HeldPermitLeases, key_of_run, new_run_id
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver, kept_while_waiting
 from celeriac.flow.throttling.charges import (
@@ -47,6 +47,9 @@ from celeriac.message import TaskMessage
 from celeriac.plan import Breaker, Policy
 from celeriac.system.pool_process import SLOT
 
+#: How often a task checks whether the runs that began before its key was capped have ended.
+_SHARE_WAIT = timedelta(seconds=5)
+
 
 @dataclass
 class _RunAttempt:
@@ -60,7 +63,8 @@ class _RunAttempt:
     permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
     unused: list[str] = field(default_factory=list)
-    is_waiting_for_shared_rate: bool = False
+    #: Whether a deferral keeps the permits of shared limits reserved, because their next tasks could not run either.
+    keeps_shared_turns: bool = False
     #: Whether the same message will be delivered again.
     is_requeued: bool = False
     #: Whether the call may continue in a retry, a dead letter or another message. Only `finish` knows.
@@ -128,6 +132,7 @@ class TaskRunLimitEnforcer:
             if is_unique and _must_check_for_newer_call_first(run):
                 self._unique.raise_if_superseded(message, starts=False)
             self._acquire_permits(run, held)
+            self._raise_if_share_is_exceeded(run)
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
                 key = self._rules.pausable_key(policy, message.name, message.key or "")
@@ -217,6 +222,25 @@ class TaskRunLimitEnforcer:
                 )
             run.permits.append((limit, permit))
 
+    def _raise_if_share_is_exceeded(self, run: _RunAttempt) -> None:
+        """Count a capped key's runs in the whole limit, because those that began before the cap hold only that."""
+        shared = [limit for limit, _ in run.permits if limit.kind == "limit"]
+        if len(shared) <= 1:
+            return
+        share, whole = shared
+        try:
+            holders = self._context.permits.read_holders([whole.name])[whole.name]
+        except CoordinationError as error:
+            raise _report_outage(run.message.name, error) from error
+        keys = [key_of_run(holder.run) for holder in holders if holder.expires_in_s > 0]
+        if keys.count(run.message.key or "") <= share.capacity:
+            return
+        # Other keys get the permit. The task keeps its turn in the share, so the key's backlog stays parked.
+        self._leave_lines(run, [whole.name])
+        run.keeps_shared_turns = True
+        explanation = f"its key's share of the limit {whole.family} is reached"
+        raise _must_queue_error(share, explanation, _SHARE_WAIT)
+
     def _apply_rate_limits(self, run: _RunAttempt) -> None:
         policy = run.policy
         message = run.message
@@ -229,7 +253,7 @@ class TaskRunLimitEnforcer:
             try:
                 self._pass_rate(run, shared)
             except NotNow as refusal:
-                run.is_waiting_for_shared_rate = True
+                run.keeps_shared_turns = True
                 for charge in run.charges:
                     charge.cancel(refusal.wait)
                 raise
@@ -240,7 +264,7 @@ class TaskRunLimitEnforcer:
         # A pause is a courtesy to the service. The limit's permits and rate decide what happens in an outage.
         with suppress(CoordinationError):
             if wait := self._pauses.remaining(subject):
-                run.is_waiting_for_shared_rate = isinstance(subject, str)
+                run.keeps_shared_turns = isinstance(subject, str)
                 raise paused_error(subject, wait)
 
     def _pass_rate(self, run: _RunAttempt, rate: SharedRateLimiter | SharedLedger) -> None:
@@ -307,7 +331,7 @@ class TaskRunLimitEnforcer:
             else:
                 # A shared limit is only held back if its other tasks could not run either.
                 is_shared = limit.kind in ("limit", "limit_rate")
-                stays_reserved = not is_shared or run.is_waiting_for_shared_rate
+                stays_reserved = not is_shared or run.keeps_shared_turns
                 if isinstance(refusal, Suspension):
                     if limit in kept_while_waiting([each for each, _ in permits]):
                         stays_reserved = True
@@ -363,10 +387,10 @@ def _report_outage(task: str, error: CoordinationError) -> Blocked:
     ).because("concurrency")
 
 
-def _must_queue_error(limit: PermitQueueSpec, explanation: str) -> Blocked:
+def _must_queue_error(limit: PermitQueueSpec, explanation: str, wait: timedelta = timedelta()) -> Blocked:
     return Blocked(
         "FLOW-012",
         f"{explanation}.",
-        wait=timedelta(),
+        wait=wait,
         fix="no action is needed; it runs when a permit is free",
     ).because(REASONS[limit.kind], ends_soon=limit.kind != "paused")
