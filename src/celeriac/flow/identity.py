@@ -25,6 +25,7 @@ from celeriac.message.arguments import (
     accepts_argument,
     argument_at,
     declared_signature,
+    distinguishing_arguments,
     parameter_names,
     possible_sources,
 )
@@ -157,9 +158,11 @@ def deduplication_key(
     All calls of a debounced task without a key are duplicates. A key that is only a guess is not enough.
     """
     policy = getattr(task, "policy", None) or Policy()
-    sources = policy.key and possible_sources(task, policy.key, args, kwargs)
-    if sources and key == key_from_task_arguments(task, args, kwargs):
-        return digest_of_arguments([key, sources])
+    if policy.key:
+        sources = distinguishing_arguments(task, policy.key, args, kwargs)
+        if sources and key == key_from_task_arguments(task, args, kwargs):
+            _warn_of_hidden_key(task.name, policy.key)
+            return digest_of_arguments([key, sources])
     if key or policy.key is not None or policy.debounce is not None:
         return key
     arguments: object

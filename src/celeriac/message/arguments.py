@@ -4,8 +4,9 @@ A message has no names for its positional arguments, so they come from the task'
 layers: the `__call__` of base classes, decorators, and the function. A layer that takes `*args` can add or remove
 leading arguments, as in `function(session, *args)`, which moves the parameters of every layer beneath it.
 
-A position is certain only if each layer above visibly passes its `*args` on. Otherwise it is a guess, and
-`possible_sources` returns all that the argument may come from, so that a wrong guess cannot merge different calls.
+A position is certain only if each layer above visibly passes its `*args` on. Likewise, an argument that the message
+lacks is certainly omitted only if no layer reads the others, from which it could supply that one. Anything else is a
+guess, and `distinguishing_arguments` keeps a wrong guess from merging different calls.
 
 Layers are read from the task's class. Celery, Celeriac and tracers replace `task.run` in some processes and not in
 others, and their wrappers copy a `__signature__` that still includes `self`.
@@ -37,6 +38,8 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _MAX_LAYERS = 50
 #: The wrappers of these packages keep every argument in its place, although their source does not show that.
 _TRANSPARENT_PACKAGES = ("celery", "celeriac", "pydantic", "tenacity")
+#: Those of them that validate arguments, and so replace the aliases of parameters and fields.
+_RENAMING_PACKAGES = ("celery", "pydantic")
 _CACHED_FUNCTION = type(lru_cache(len))
 _ALL = sys.maxsize
 
@@ -44,17 +47,19 @@ T = TypeVar("T")
 
 
 class _Arrival(NamedTuple):
-    """How a message's positional arguments reach a layer.
+    """How a message's arguments reach a layer.
 
     Attributes:
-        added: The number of arguments that precede them.
+        added: The number of arguments that precede the positional ones.
         rearranged: How many of the first ones may have changed places.
         may_be_shifted: Whether unread code has passed them on, and may have put more before them.
+        may_be_read: Whether a wrapper may have done more with any argument than to pass it on.
     """
 
     added: int = 0
     rearranged: int = 0
     may_be_shifted: bool = False
+    may_be_read: bool = False
 
     def shifted(self, count: int) -> _Arrival:
         return self._replace(added=self.added + count)
@@ -137,14 +142,14 @@ def argument_at(
 def possible_sources(
     task: Any, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> list[Any]:
-    """Return the values from which the task may get an argument, or none if `argument_at` is certain of it."""
+    """Return the values from which the task may get an argument, if a wrapper hides its position or makes it."""
     name, _, path = dotted.partition(".")
     value = argument_at(task, name, args, kwargs)
     positional = list(args or ())
     named = kwargs or {}
     location = _parameters(task).get(name)
     if location is None:
-        is_hidden = value is OMITTED and _has_hidden_function(task)
+        is_hidden = value is OMITTED and _has_hidden_function(task, Parameter.VAR_POSITIONAL)
         return positional if is_hidden else []
     # The function needs the argument, so a wrapper renames another one, or loads an object by its id.
     is_made_by_wrapper = value is OMITTED or (bool(path) and type(value) in (str, int))
@@ -157,6 +162,27 @@ def possible_sources(
     return candidates
 
 
+def distinguishing_arguments(
+    task: Any, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> list[Any]:
+    """Return what two calls must share, besides the result of `argument_at`, to have the same argument for certain."""
+    name = dotted.partition(".")[0]
+    positional = list(args or ())
+    named = kwargs or {}
+    location = _parameters(task).get(name, _Location())
+    is_positional = location.position is not None and location.position < len(positional)
+    is_sent = name in named or is_positional
+    value = argument_at(task, dotted, args, kwargs)
+    is_missing = not is_sent or value is OMITTED or value is None
+    if is_missing and _may_supply_arguments(task):
+        return [*positional, *sorted(named.items())]
+    sources = possible_sources(task, dotted, args, kwargs)
+    if location.candidates and name not in named:
+        # A wrapper may put a keyword of its own in the guessed position.
+        sources += [(each, named[each]) for each in sorted(named) if not declares_all(task, [each])]
+    return sources
+
+
 def follow_path(value: object, dotted: str) -> object:
     """Return the part of an argument that the rest of a path names, or `OMITTED`."""
     for part in dotted.split(".")[1:]:
@@ -164,10 +190,17 @@ def follow_path(value: object, dotted: str) -> object:
     return value
 
 
-def _has_hidden_function(task: Any) -> bool:
-    """Return whether the last layer that can be read is a wrapper that takes any positional arguments."""
+@_cached_by_task
+def _may_supply_arguments(task: Any) -> bool:
+    """Return whether a wrapper may make one argument from others, as by renaming a keyword."""
+    is_hidden = any(_has_hidden_function(task, kind) for kind in _VARIADIC)
+    return is_hidden or any(layer.arrival.may_be_read for layer in _layers(task))
+
+
+def _has_hidden_function(task: Any, kind: object) -> bool:
+    """Return whether the last layer that can be read is a wrapper with a variadic parameter of this kind."""
     layers = _layers(task)
-    takes_any = not layers or _name_of(layers[-1].signature, Parameter.VAR_POSITIONAL) is not None
+    takes_any = not layers or _name_of(layers[-1].signature, kind) is not None
     function = inspect.unwrap(_declared_run(task))
     is_wrapper = not inspect.isroutine(function) or bool(_enclosed_functions(function))
     return takes_any and is_wrapper
@@ -242,7 +275,7 @@ def _layers_of_function(function: Any, arrival: _Arrival) -> Iterator[_Layer]:
         if declared is not None and declared is getattr(wrapped, "__signature__", None):
             layer = _Layer(_signature_of_code(function), arrival)  # `wraps` has copied it from beneath.
         elif declared is not None:
-            yield layer
+            yield _Layer(layer.signature, arrival._replace(may_be_read=True))
             return
         yield layer
         enclosed = _enclosed_functions(function)
@@ -281,12 +314,17 @@ def _follow_arguments(function: Any, layer: _Layer, callees: tuple[str, ...]) ->
     if not inspect.isfunction(function):
         function = type(function).__call__
     module = getattr(function, "__globals__", {}).get("__name__", "")
-    if module.partition(".")[0] in _TRANSPARENT_PACKAGES:
+    package = module.partition(".")[0]
+    if package in _RENAMING_PACKAGES:
+        arrival = arrival._replace(may_be_read=True)
+    if package in _TRANSPARENT_PACKAGES:
         return "", arrival
+    nodes = _source_nodes(function)
+    if not _only_forwards(layer, nodes, callees):
+        arrival = arrival._replace(may_be_read=True)
     rest = _name_of(layer.signature, Parameter.VAR_POSITIONAL)
     if rest is None:
         return "", arrival._replace(rearranged=_ALL)
-    nodes = _source_nodes(function)
     calls = [node for node in nodes if isinstance(node, ast.Call)]
     taken = list(layer.signature.parameters).index(rest) - arrival.added
     arrival = arrival._replace(rearranged=max(arrival.rearranged, taken))
@@ -302,6 +340,19 @@ def _follow_arguments(function: Any, layer: _Layer, callees: tuple[str, ...]) ->
     if is_passed_whole and all(index is not None for _, index in direct):
         return "", arrival._replace(may_be_shifted=True)
     return "", arrival._replace(rearranged=_ALL)
+
+
+def _only_forwards(layer: _Layer, nodes: list[ast.AST], callees: tuple[str, ...]) -> bool:
+    """Return whether a function mentions a message's arguments only to unpack them in a call of the next layer."""
+    parameters = enumerate(layer.signature.parameters.values(), start=-layer.arrival.added)
+    received = {each.name for position, each in parameters if position >= 0 or each.kind not in _POSITIONAL}
+    mentions = {node for node in nodes if isinstance(node, ast.Name) and node.id in received}
+    unpacked: set[ast.expr] = set()
+    for node in nodes:
+        if isinstance(node, ast.Call) and _callee(node) in callees:
+            unpacked.update(each.value for each in node.args if isinstance(each, ast.Starred))
+            unpacked.update(each.value for each in node.keywords if each.arg is None)
+    return bool(mentions) and mentions == unpacked
 
 
 def _source_nodes(function: Any) -> list[ast.AST]:

@@ -183,6 +183,84 @@ def test_a_guessed_key_merges_only_equal_calls(make_shop, name):
     assert first == repeated
 
 
+def aliasing(function):
+    @wraps(function)
+    def wrapper(*args, **kwargs):
+        kwargs["account"] = kwargs.pop("owner")
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def prepending(function):
+    @wraps(function)
+    def wrapper(*args, owner):
+        return function(owner, *args)
+
+    return wrapper
+
+
+def keywords_only(function):
+    return lambda **kwargs: function(account=kwargs["owner"])
+
+
+class Aliasing(celery.Task):
+    def __call__(self, *args, owner, **kwargs):
+        return super().__call__(*args, account=owner, **kwargs)
+
+
+def with_default(account="all", month=1, owner=None):
+    return account
+
+
+def with_filters(**filters):
+    return filters.get("account")
+
+
+RENAMED = {
+    "default": (aliasing(with_default), {}, ()),
+    "variadic": (aliasing(with_filters), {}, ()),
+    "stacked": (nameless(renaming(nameless(with_default))), {}, ()),
+    "signature": (declaring(aliasing(with_default)), {}, ()),
+    "hidden": (nameless(keywords_only(with_default)), {}, ()),
+    "base": (with_default, {"base": Aliasing}, ()),
+    "positional": (prepending(with_default), {}, (3,)),
+    "guessed position": (delegating(prepending(with_default)), {}, (3,)),
+}
+
+
+@pytest.mark.parametrize("name", RENAMED)
+def test_calls_whose_key_a_wrapper_renames_get_their_own_results(make_shop, name):
+    function, options, args = RENAMED[name]
+    shop = make_shop(tasks={"renamed": BY_ACCOUNT})
+    task = shop.task(function, name="renamed", typing=False, **options)
+    first, other, repeated = (task.delay(*args, owner=owner) for owner in ("ann", "bob", "ann"))
+    shop.work()
+    assert (first.get(20), other.get(20), repeated.id) == ("ann", "bob", first.id)
+
+
+def test_a_wrapper_may_fill_in_a_key_that_is_sent_as_none(make_shop):
+    task = make_shop(tasks={"renamed": BY_ACCOUNT}).task(aliasing(with_default), name="renamed")
+    assert task.delay(account=None, owner="ann").id != task.delay(account=None, owner="bob").id
+
+
+def test_a_guessed_position_may_hold_only_a_keyword_that_the_function_lacks(make_shop):
+    task = make_shop(tasks={"opaque": BY_ACCOUNT}).task(delegating(report), name="opaque", typing=False)
+    assert task.delay(3, owner="ann").id != task.delay(3, owner="bob").id
+    assert task.delay("ann", month=3).id == task.delay("ann", month=4).id
+
+
+@pytest.mark.parametrize("function", [with_default, with_filters])
+def test_calls_that_omit_the_key_merge_beneath_wrappers_that_only_forward(make_shop, function):
+    class Forwarding(celery.Task):
+        def __call__(self, *args, **kwargs):
+            return super().__call__(*args, **kwargs)
+
+    shop = make_shop(tasks={"report": BY_ACCOUNT})
+    task = shop.task(wraps(function)(nameless(function)), name="report", base=Forwarding)
+    assert task.delay(month=3).id == task.delay(month=4).id
+
+
 def test_a_path_into_an_object_that_a_base_class_loads_merges_only_equal_calls(make_shop):
     shop = make_shop(tasks={"loaded": Policy(key="account.row", unique=Unique())})
     task = shop.task(report, name="loaded", base=Loading)
