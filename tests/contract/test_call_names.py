@@ -17,11 +17,13 @@ import celeriac
 from applications.shop import Shop
 from celeriac import Policy, Retry
 from celeriac.app.pending import PendingTasks
+from celeriac.control.actions.rescheduling import reschedule
 from celeriac.errors import NotNow
 from celeriac.message import TaskMessage
 from celeriac.message.received import foreign_headers
 from celeriac.message.validation import request_fields_for_result_backend
 from celeriac.worker.refusing import LateCopy
+from support.waiting import eventually
 
 pytestmark = pytest.mark.typical
 
@@ -146,6 +148,22 @@ def test_late_copy_leaves_a_failure_in_place(shop: Shop, successor: str, track_s
     assert state_of(shop) == "FAILURE"
     redeliver(shop, original)
     assert state_of(shop) == "FAILURE"
+
+
+def test_rescheduling_moves_every_copy_of_a_call_and_no_other_call(shop: Shop) -> None:
+    @shop.task(bind=True)
+    def pay(self: Any, customer: str) -> None:
+        if not self.request.retries:
+            raise self.retry(countdown=3600)
+        shop.note(customer)
+
+    pay.apply_async(["ann"], task_id="order")
+    redeliver(shop, shop.deliver())
+    pay.apply_async(["bob"], task_id="order")
+    shop.deliver()
+    reschedule(shop.plan, shop.app, "order", due_at=1)
+    eventually(shop.drain)
+    assert shop.ran == ["ann", "ann"]
 
 
 def test_replay_does_not_read_the_steps_of_another_call(shop: Shop) -> None:

@@ -24,7 +24,7 @@ from celeriac.deadletters import (
 from celeriac.deadletters.letter import letter_from_message
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.plan import Plan
+    from celeriac.transports.driver import EditableChannel
 
 
 class RescheduleResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -193,7 +194,7 @@ def _require_valid_arguments(app: Celery, letter: Letter) -> None:
 
 
 def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], TaskMessage]) -> Any:
-    """Atomically replace the message of a delayed task.
+    """Atomically replace the message of a delayed task, and likewise each copy that a crash has left.
 
     Args:
         app: The Celery app.
@@ -206,13 +207,29 @@ def rewrite_delayed_task(app: Celery, task_id: str, change: Callable[[Any], Task
             individual messages.
 
     Raises:
-        BrokerError: If the broker is unreachable. The task is then either unchanged or fully replaced.
+        BrokerError: If the broker is unreachable. Each message is then either unchanged or fully replaced.
     """
     with open_channel_if_messages_removable(app) as channel:
-        names = [] if channel is None else task_queue_names(app, channel, None)
-        while (
-            channel is not None and (message := channel.find_delayed_task_message(names, task_id)) is not None
-        ):
-            if channel.replace_delayed_message(message, change(message)):
-                return message
+        if channel is None:
+            return None
+        names = task_queue_names(app, channel, None)
+        while (message := channel.find_delayed_task_message(names, task_id)) is not None:
+            # A refusal must come before the first write.
+            changes = [(old, change(old)) for old in _delayed_messages_of_call(channel, names, message)]
+            replaced = [old for old, new in changes if channel.replace_delayed_message(old, new)]
+            if replaced:
+                return replaced[-1]
         return None
+
+
+def _delayed_messages_of_call(channel: EditableChannel, queues: list[str], message: Any) -> list[Any]:
+    """Return a delayed message and its copies, without other calls that have its task id."""
+    task_id = message.headers["id"]
+    name = wire.call_name(message.headers)
+    if name is None:
+        return [message]
+    return [
+        each
+        for each in channel.delayed_messages(queues, wire.MessageFilter(ids=frozenset([task_id])))
+        if each.headers.get("id") == task_id and wire.call_name(each.headers) == name
+    ]
