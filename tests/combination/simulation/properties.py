@@ -185,18 +185,20 @@ def _check_own_result(history: History, seen: Observation, call: Call) -> Iterat
         value = seen.values[call.id]
         if not any(owner.has_succeeded and owner.number in value for owner in owners):
             yield f"result: {call} has the value {value}, which it has not returned."
-    elif call.runs and call.runs[-1].outcome == "succeeded" and not _may_lose_success(history, seen, call):
+    elif call.runs and call.runs[-1].outcome == "succeeded" and not _may_lose_outcome(history, seen, call):
         yield f"result: {call} has succeeded, but its result is {result}."
 
 
-def _may_lose_success(history: History, seen: Observation, call: Call) -> bool:
+def _may_lose_outcome(history: History, seen: Observation, call: Call) -> bool:
     """Return whether a fault may have kept the result from its store, and the call could then end without a run."""
     if call.is_targeted:
         return True
     if not any(strike.until >= call.runs[-1].ended_at for strike in history.strikes):
         return False
-    if seen.states[call.id] == "REVOKED":
-        return call.expires_at < inf or history.scenario.has(*NEWEST_WINS)
+    result = seen.states.get(call.id or "")
+    may_be_revoked = result in ("REVOKED", None) or history.scenario.has("ignore_result")
+    if may_be_revoked and (call.expires_at < inf or history.scenario.has(*NEWEST_WINS)):
+        return True
     reason = _dead_letter_reason(history, seen, call) or ""
     return reason.startswith(("poison", "unknown-task"))
 
@@ -442,15 +444,15 @@ def _check_key_pauses(history: History) -> Iterator[str]:
                 yield f"pause: {run} started while {paused} had paused its key."
 
 
-def check_streams(history: History, read: Callable[[str], list[object]]) -> Iterator[str]:
+def check_streams(history: History, seen: Observation, read: Callable[[str], list[object]]) -> Iterator[str]:
     """A reader gets the whole output of the run that ended a task, and its outcome."""
     for number, run in {run.task_id: (number, run) for number, run in enumerate(history.runs)}.values():
         is_shared = run.calls[0].send.form in CHOSEN_IDS and len(history.calls_with_id(run.task_id)) > 1
         if run.task == "report" or is_shared:
             continue
-        if run.outcome in ("succeeded", "failed") and not any(
-            call.is_targeted or call.is_replayed for call in run.calls
-        ):
+        if any(_may_lose_outcome(history, seen, call) for call in run.calls):
+            continue
+        if run.outcome in ("succeeded", "failed") and not any(call.is_replayed for call in run.calls):
             told = [event for event in read(run.task_id) if event != "resumed"]
             # A run that resumes keeps the value that an earlier one wrote before its steps.
             resumed = [

@@ -743,7 +743,8 @@ class World:
                 continue
             if self._scenario.has("ordered"):
                 self._resolve_dead_letters()
-            unfinished = properties.check_finished(self.history, self._observe())
+            seen = self._observe()
+            unfinished = properties.check_finished(self.history, seen)
             if not unfinished or SCHEDULER.now >= deadline:
                 break
             interval_s = min(interval_s * 1.5, 8.0)
@@ -752,7 +753,9 @@ class World:
         self.history.violations += [*unfinished, *properties.check_runs(self.history)]
         has_left_streams = self._scenario.store == "redis-broker" and self._deployment.broker_number > 1
         if self.history.scenario.has("streams") and not unfinished and not has_left_streams:
-            self.history.violations += properties.check_streams(self.history, self._observer.read_stream)
+            self.history.violations += properties.check_streams(
+                self.history, seen, self._observer.read_stream
+            )
         if self._scenario.has("payloads"):
             self._check_stored_calls()
 
