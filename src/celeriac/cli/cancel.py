@@ -79,8 +79,7 @@ def cancel_command(
     or a chord has returned cancels all of its unfinished tasks.
 
     RabbitMQ and SQS cannot search their queues, so a filter does not find the tasks that are queued there. The exit
-    code is 1 if a named task could not be cancelled, if a task is still running, if tasks of a chain, group or chord
-    may have been missed, or if a store was unavailable.
+    code is 1 if a named task could not be cancelled, if a task is still running, or if a store was unavailable.
     """
     from celeriac.control import cancelling
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
-from celery.states import PENDING, READY_STATES, REVOKED, SUCCESS
+from celery.states import READY_STATES, SUCCESS
 
 from celeriac.app.pending import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
@@ -19,12 +18,10 @@ from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.control.listing.following import follow_ids
 from celeriac.control.listing.membership import UNDECODABLE
-from celeriac.errors import BrokerError, CoordinationError
-from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.sending import has_result_backend
-from celeriac.steps.journals.administration import find_unfinished, noting_missed_children
+from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
@@ -33,7 +30,7 @@ if TYPE_CHECKING:
 #: A canvas advances while it is being searched, so one search can miss a task that is being sent.
 _CANVAS_SEARCHES = 2
 _UNFOLLOWED_WARNING = (
-    "Workers will discard a queued task. If an id is that of a chain, group or chord, its other tasks still run. "
+    "If an id is that of a chain, group or chord, its other tasks still run. "
     "On this broker, finding them requires [records]."
 )
 
@@ -54,17 +51,11 @@ def cancel(
         PendingTasks(plan, lambda: app) as pending,
         noting_missed_children() as missed,
     ):
-        # Afterwards, every id has the state REVOKED, whatever it stood for.
-        unfollowable = _find_unfollowable(plan, app, pending, ids) if follows else set()
         cancelled = cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
         if follows:
             cancelled = _cancel_canvases(plan, app, pending, cancelled, is_patient=is_patient)
         entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
-        cancelled = with_missed_children(cancelled, missed)
-    if unfollowable.difference(cancelled.withdrawn, cancelled.compensating):
-        unseen = (*cancelled.unseen, _UNFOLLOWED_WARNING)
-        return msgspec.structs.replace(cancelled, unseen=unseen, is_complete=False)
-    return cancelled
+        return with_missed_children(cancelled, missed)
 
 
 def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
@@ -72,22 +63,6 @@ def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
     if (steps := sorted(ids)) and supports_remote_control(app):
         with open_remote_control(plan, app) as control:
             control.revoke(steps)
-
-
-def _find_unfollowable(plan: Plan, app: Celery, pending: PendingTasks, ids: Sequence[str]) -> set[str]:
-    """Return the ids that may stand for a canvas whose tasks neither the broker nor the history can list."""
-    if plan.records is not None or pending.broker.admin.is_searchable or not supports_remote_control(app):
-        return set()
-    unknown = {name for name in ids if read_result_state(app, name) in (PENDING, REVOKED)}
-    unknown = {name for name in unknown if pending.find(name).task is None}
-    # The cancellation itself reports an outage.
-    with suppress(BrokerError, CoordinationError):
-        flow = get_flow_control(app)
-        if unknown and flow.coordination_store_exists():
-            unknown -= find_unfinished(flow.context, sorted(unknown))
-        if unknown:
-            unknown.difference_update(find_held_tasks(plan, app, TaskFilter(ids=frozenset(unknown)), None))
-    return unknown
 
 
 def _cancel_canvases(
@@ -132,6 +107,9 @@ def _cancel_canvases(
     may_have_missed_members = followed and set(gaps) - {UNDECODABLE}
     # If a store was unavailable to the removal, the result already says so.
     unseen = result.unseen or tuple(gaps)
+    can_follow = pending.broker.admin.is_searchable or plan.records is not None
+    if not can_follow:
+        unseen += (_UNFOLLOWED_WARNING,)
     return msgspec.structs.replace(
         result,
         unsent=tuple(prevented),

@@ -23,8 +23,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         ended: Tasks that had already finished, or that ran to completion anyway.
         unknown: Tasks that were not found.
         unseen: One sentence for each store that could not be searched, and for children that were missed.
-        is_complete: False if a store was unavailable, so that the cancellation should be repeated, or if tasks of a
-            chain, group or chord may have been missed.
+        is_complete: False if a store was unavailable, so that the cancellation should be repeated.
     """
 
     withdrawn: tuple[str, ...] = ()
