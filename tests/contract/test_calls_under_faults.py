@@ -178,12 +178,99 @@ def test_retrying_sends_only_the_members_that_have_not_succeeded(shop, send, clo
     assert Counter(shop.ran) == {"anna": 1, "ben": 1, "cleo": 1, 1: 2, 2: 3}
 
 
+def as_chord(shop, members):
+    """Return a chord whose result is that of its header."""
+    return chord(members, shop.app.signature("celery.accumulate", kwargs={"index": 0}))
+
+
+@pytest.mark.parametrize("place", ["alone", "in a chain", "in a group"])
+def test_a_repeated_chord_keeps_the_successes_of_its_header(shop, place):
+    @shop.task(throws=(OSError,))
+    def work(name, failures=0, at=None):
+        if shop.ran.count(shop.note(name)) <= failures:
+            raise OSError
+        return name
+
+    @shop.task(throws=(OSError,))
+    def join(names):
+        shop.fail_once("join")
+        return " ".join(names)
+
+    @shop.task
+    def wrap(text):
+        return [text]
+
+    def report():
+        header = [
+            group([work.s("a", at=time.time())]),
+            work.s("b", 2),
+            work.s("c") | work.si("d"),
+            work.s("e", 1),
+        ]
+        joined = chord(header, join.s())
+        if place == "in a chain":
+            return call("report", chain([joined, wrap.s()]))
+        if place == "in a group":
+            return call("report", group([joined]))
+        return [call("report", joined)]
+
+    assert run(shop, celeriac.retrying(report, limit=3, backoff=0)).get(timeout=0) == ["a b d e"]
+    assert Counter(shop.ran) == {"a": 1, "b": 3, "c": 1, "d": 1, "e": 2, "join": 2}
+
+
+def test_a_repeated_body_is_not_lost_with_a_failed_batch(shop, monkeypatch):
+    good = shop.task(lambda: shop.note("good"))
+    errors = iter([None, Reject(requeue=True), None])
+
+    @shop.task(throws=(OSError,))
+    def join(values):
+        return [*values, shop.fail_once("join")]
+
+    def send_in_failing_batch(signatures, app):
+        with app.producer_or_acquire(None) as producer, producer.collect_batch():
+            celeriac.send_many(signatures, app=app)
+            if error := next(errors):
+                raise error
+
+    def parent():
+        return celeriac.retrying(call, backoff=0)("report", chord([good.s()], join.s()))
+
+    monkeypatch.setattr(calls, "send_many", send_in_failing_batch)
+    assert run(shop, parent).result == ["good", "join"]
+    assert shop.ran == ["good", "join", "join"]
+
+
+def test_a_member_of_a_header_runs_again_if_its_result_is_gone(shop):
+    ids = []
+    flaky = shop.task(lambda: shop.fail_once("flaky"))
+
+    @shop.task(bind=True)
+    def good(self):
+        ids.append(self.request.id)
+        return len(ids)
+
+    def parent():
+        with suppress(OSError):
+            call("both", as_chord(shop, [good.s(), flaky.s()]))
+        shop.app.backend.forget(ids[0])
+        return call("both", as_chord(shop, [good.s(), flaky.s()]))
+
+    assert run(shop, parent).get(timeout=0) == [2, "flaky"]
+
+
+@pytest.mark.parametrize("is_chord", [False, True])
 @pytest.mark.parametrize("loses_reply", [False, True])
-def test_a_repeated_group_keeps_its_successes_if_its_send_is_cut_short(shop, send, loses_reply):
+def test_a_repeated_group_keeps_its_successes_if_its_send_is_cut_short(shop, loses_reply, is_chord):
+    @shop.task(ignore_result=not is_chord)
+    def send(name, at):
+        return shop.note(name)
+
     flaky = shop.task(lambda: shop.fail_once("flaky"))
 
     def parent():
         members = group(send.s("anna", time.time()), flaky.s())
+        if is_chord:
+            members = as_chord(shop, members)
         with suppress(OSError):
             call("mails", members)
         return call("mails", members)
@@ -236,8 +323,10 @@ def test_a_deferral_after_a_failure_sends_the_child_again(shop):
         (lambda _: {"id": uuid4().hex, "at": datetime.now(UTC).isoformat()}, 1),
         (lambda attempt: datetime(2030, 1, 1 + attempt, tzinfo=UTC), 3),
         (lambda attempt: f"server-{attempt}?signed={time.time()}", 3),
+        (lambda _: f"https://files.test/a?size=2&until={time.time()}&mac=x{uuid4().hex}", 1),
+        (lambda attempt: f"https://files.test/a?size={attempt}&mac=x{uuid4().hex}", 3),
     ],
-    ids=["timestamp", "nested", "another day", "another server"],
+    ids=["timestamp", "nested", "another day", "another server", "signed URL", "another parameter"],
 )
 def test_a_loop_repeats_a_group_that_differs_only_in_its_stamps(shop, send, argument, mails):
     def parent():
@@ -265,7 +354,8 @@ def test_a_loop_waits_again_for_a_child_with_a_timestamp(shop, send):
 
 
 @pytest.mark.parametrize("clock", [int, time.time], ids=["same", "timestamp"])
-def test_a_new_member_never_inherits_the_success_at_its_position(shop, clock):
+@pytest.mark.parametrize("is_chord", [False, True])
+def test_a_new_member_never_inherits_the_success_at_its_position(shop, clock, is_chord):
     mailed = []
 
     @shop.task
@@ -276,7 +366,10 @@ def test_a_new_member_never_inherits_the_success_at_its_position(shop, clock):
 
     def mail_next_two():
         unsent = [name for name in ("anna", "ben", "cleo", "dan", "eve") if name not in mailed]
-        call("mails", group(mail.s(name, clock()) for name in unsent[:2]))
+        members = group(mail.s(name, clock()) for name in unsent[:2])
+        if is_chord:
+            members = as_chord(shop, members)
+        call("mails", members)
 
     assert run(shop, celeriac.retrying(mail_next_two, backoff=0)).state == "SUCCESS"
     assert mailed == ["anna", "ben", "cleo"]

@@ -195,7 +195,7 @@ class _CallStep:
         """Return whether each task stands for the one at its position in a call that has raised.
 
         Under `retrying` and in a retry of the task it does, whatever its arguments. Another use of the name can be a
-        fallback, so only its times and UUIDs may differ.
+        fallback, so only its times, UUIDs and the signatures of its URLs may differ.
         """
         digests = self._digests
         if digests.has_same_arguments(stored):
@@ -265,7 +265,8 @@ class _CallStep:
 
         if workflow.children.size != sent.size:  # The number of chunks depends on the arguments.
             return []
-        return workflow.leave_out(await self._steps.request(self._mode, find_succeeded))
+        succeeded = await self._steps.request(self._mode, find_succeeded)
+        return await self._mode.request(partial(workflow.leave_out, succeeded, sent.ids()))
 
     async def _keep_succeeded(self, workflow: Workflow, earlier: Call) -> None:
         """Record the members that have succeeded as ended under their new ids, instead of sending them."""
@@ -301,6 +302,9 @@ class _CallStep:
         try:
             with noting_keys(wire.CALL_ONCE) as keys:
                 await self._mode.request(partial(call_as_task, run.task, run.request, send))
+            if workflow.has_chord:
+                report = continuing(workflow.report_succeeded_parts)
+                await self._mode.request(partial(call_as_task, run.task, run.request, report))
         except Exception as error:
             if not isinstance(error, Reject | PartlySent):  # A corrected release may send others.
                 if before is None:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Any
 from uuid import UUID, uuid5
 
+from celery import states
+from celery.app.task import Context
 from celery.canvas import Signature, chunks, group, maybe_signature
 from celery.result import AsyncResult
 
@@ -60,6 +62,26 @@ class _WatchedSignature(Signature):
         return result
 
 
+class _SucceededPart(Signature):
+    """A member of a chord's header that has already succeeded. Sending it only notes its place in the chord."""
+
+    request: Any
+
+    def clone(self, *args: Any, **kwargs: Any) -> Any:
+        copy = super().clone(*args, **kwargs)  # type: ignore[no-untyped-call]
+        copy.__class__ = _SucceededPart
+        copy.request = self.request
+        return copy
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        self.request.update(
+            group=self.options["group_id"],
+            group_index=self.options.get("group_index"),
+            chord=options["chord"],
+        )
+        return self.app.AsyncResult(self.id)
+
+
 class Workflow:
     """A copy of a signature, whose ids derive from a key. Raises `ValueError` if it cannot be called.
 
@@ -73,8 +95,12 @@ class Workflow:
     def __init__(self, signature: Any, key: str) -> None:
         self.tasks: list[Any] = []
         self.dropped: list[str] = []
-        #: The positions of each member's tasks, by the member's `id()`.
+        #: The positions of each member's tasks and of each chord's body, by its `id()`.
         self._spans: dict[int, range] = {}
+        #: The layout of each member, by its `id()`.
+        self._layouts: dict[int, Layout] = {}
+        #: The members of headers that are not sent again, with their values.
+        self._succeeded_parts: list[tuple[_SucceededPart, object]] = []
         self._key, self._groups, self.has_chord = key, 0, False
         self.signature, self.layout = self._copy(signature, {})
         self.children = wire.Children(key, len(self.tasks))
@@ -87,17 +113,34 @@ class Workflow:
                 wants_value=position in wanted
             )
 
-    def leave_out(self, succeeded: set[int]) -> list[int]:
+    def leave_out(self, succeeded: set[int], earlier_ids: list[str]) -> list[int]:
         """Remove the members of a group whose tasks are all at these positions, and return their positions.
 
-        A chain or a chord stays whole, because its tasks get their arguments from each other.
+        A chain's later steps stay whole, because they get their arguments from the earlier ones.
+
+        Args:
+            earlier_ids: The ids under which the tasks have run. A chord's body needs the results of its header, so
+                these are copied to the new ids. A member without a stored result stays in the header.
         """
         if succeeded.issuperset(range(len(self.tasks))):
             self.signature = group([], app=self.signature.app)
             return list(range(len(self.tasks)))
-        return self._leave_out_members(self.signature, succeeded)
+        return self._leave_out_members(self.signature, succeeded, earlier_ids)
 
-    def _leave_out_members(self, part: Any, succeeded: set[int]) -> list[int]:
+    def report_succeeded_parts(self) -> None:
+        """Give each chord the values of the members that were left out, once the others have been sent.
+
+        This can start a body. Inside the batch, the chord would count that as sent before the broker had it.
+        """
+        for part, value in self._succeeded_parts:
+            part.app.backend.on_chord_part_return(part.request, states.SUCCESS, value)
+
+    def _leave_out_members(self, part: Any, succeeded: set[int], earlier_ids: list[str]) -> list[int]:
+        if isinstance(part, CHAIN):
+            return self._leave_out_members(part.tasks[0], succeeded, earlier_ids)
+        # A step of the body that has succeeded runs again, and may have used up what the header had produced.
+        if isinstance(part, CHORD) and succeeded.isdisjoint(self._spans[id(part.body)]):
+            return self._replace_header_members(part.tasks, succeeded, earlier_ids)
         if not isinstance(part, group):
             return []
         left_out: list[int] = []
@@ -107,10 +150,39 @@ class Workflow:
             if succeeded.issuperset(span):
                 left_out += span
             else:
-                left_out += self._leave_out_members(member, succeeded)
+                left_out += self._leave_out_members(member, succeeded, earlier_ids)
                 remaining.append(member)
         part.kwargs["tasks"] = remaining
         return left_out
+
+    def _replace_header_members(
+        self, members: list[Any], succeeded: set[int], earlier_ids: list[str]
+    ) -> list[int]:
+        replaced: list[int] = []
+        for index, member in enumerate(members):
+            span = self._spans[id(member)]
+            layout = self._layouts[id(member)]
+            if isinstance(member, group):
+                replaced += self._replace_header_members(member.tasks, succeeded, earlier_ids)
+            elif isinstance(layout, int) and succeeded.issuperset(span):
+                part = self._reuse_result(self.tasks[layout], earlier_ids[layout])
+                if part is not None:
+                    members[index] = part
+                    replaced += span
+        return replaced
+
+    def _reuse_result(self, task: Any, earlier_id: str) -> _SucceededPart | None:
+        """Store an earlier result as that of a header's task, and return its replacement, if the result exists."""
+        backend = task.app.backend
+        stored = backend.get_task_meta(earlier_id)
+        if stored["status"] != states.SUCCESS:
+            return None
+        part = _SucceededPart(task.task, app=task.app, task_id=task.id)
+        part.request = Context(id=task.id, task=task.task)  # type: ignore[no-untyped-call]
+        if task.id != earlier_id:
+            backend.store_result(task.id, stored["result"], states.SUCCESS, request=part.request)
+        self._succeeded_parts.append((part, stored["result"]))
+        return part
 
     def _copy(self, original: Any, outer_headers: dict[str, Any]) -> tuple[Any, Layout]:
         if not isinstance(original, dict) or "task" not in original:
@@ -131,7 +203,9 @@ class Workflow:
         if isinstance(part, CHORD):
             part.__class__, self.has_chord = _StableChord, True
             part.kwargs["header"], _ = self._copy_members(part, headers)
+            start = len(self.tasks)
             part.kwargs["body"], layout = self._copy(part.body, headers)
+            self._spans[id(part.body)] = range(start, len(self.tasks))
             return part, layout
         if type(part) is Signature:
             part.__class__, part.dropped = _WatchedSignature, self.dropped  # type: ignore[attr-defined]
@@ -149,6 +223,7 @@ class Workflow:
             start = len(self.tasks)
             member, layout = self._copy(original, headers)
             self._spans[id(member)] = range(start, len(self.tasks))
+            self._layouts[id(member)] = layout
             copies.append((member, layout))
         copies.reverse()
         return [member for member, _ in copies], [layout for _, layout in copies]

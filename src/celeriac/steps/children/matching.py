@@ -29,17 +29,18 @@ class SignatureDigests:
         self._routes: list[list[str]] = []
         self._names: list[object] = []
         self._rows: list[tuple[str, dict[Any, Any]]] = []
+        self._header_members: list[object] = []
         work = self._describe(signature)
         self._work = digest_of_arguments(work)
         self._route = digest_of_arguments(self._routes)
         self._tasks = digest_of_arguments(self._names)
         self.arguments = ArgumentTable(self._rows)
         members: list[Any] = []
-        self._member_work: tuple[int, ...] = ()
+        described: list[object] = []
         if isinstance(signature, group):
             members = list(signature.tasks)
             _, _, described, _ = work
-            self._member_work = tuple(map(short_digest, described))
+        self._member_work = tuple(map(short_digest, [*described, *self._header_members]))
         digests = list(map(digest_of_arguments, members))
         self.members = (len(digests), digest_of_arguments(digests), digest_of_arguments(sorted(digests)))
 
@@ -58,6 +59,8 @@ class SignatureDigests:
         if isinstance(part, CHORD):
             body = self._describe(part.body)
         tasks = list(map(self._describe, part.tasks))
+        if isinstance(part, CHORD):
+            self._header_members += tasks
         self._names.append([part.task, len(tasks)])
         return [part.task, part.args, tasks, body]
 
@@ -91,13 +94,15 @@ class SignatureDigests:
         """Return whether a group has the same members in another order."""
         if self.has_same_arguments(stored):
             return False
+        size, in_order, in_any_order = self.members
         if stored.member_work:
-            return self.has_moved_members(stored) and sorted(stored.member_work) == sorted(self._member_work)
-        _, in_order, in_any_order = self.members
+            before = stored.member_work[:size]
+            now = self._member_work[:size]
+            return before != now and sorted(before) == sorted(now)
         return in_any_order == stored.members[2] and in_order != stored.members[1]
 
     def has_moved_members(self, stored: Call) -> bool:
-        """Return whether a member of a group is now at another position, so that positions do not identify them."""
+        """Return whether a member of a group or a header has moved, so that positions do not identify them."""
         known = set(stored.member_work)
         pairs = zip(stored.member_work, self._member_work, strict=False)
         return any(now != before and now in known for before, now in pairs)

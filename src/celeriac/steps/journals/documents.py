@@ -89,7 +89,7 @@ class Call(msgspec.Struct, frozen=True):
         child: The id of the child that it last waited for, or that has failed.
         work, route: Digests of its tasks with their arguments, and of their routing options. Release 0.4 has neither.
         tasks: A digest of its tasks without their arguments.
-        member_work: Until it has finished, a digest of each member of its group, with the arguments.
+        member_work: Until it has finished, a digest of each member of its group and then of its chords' headers.
         arguments: Until it has finished, the digests of its `ArgumentTable`.
         use: Identifies the use of its name that has sent it. A retry returns to that use, and a fallback is another.
         has_changed: Whether a run has had other arguments for the same children.
