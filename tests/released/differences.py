@@ -21,6 +21,7 @@ LEFT_OUT = {
     "acceptance/test_upgrade_from_first_release.py": _OTHER_SOURCE,
     "examples/test_installing.py": _REPOSITORY,
     "integration/worker/test_celery_suite.py": _OTHER_SOURCE,
+    "integration/worker/test_work_budget.py": "It counts private calls, and the current suite has its own budget.",
     "unit/cli/test_reference_current.py": _REPOSITORY,
     "unit/compat/test_private_names.py": _REPOSITORY,
     "unit/test_architecture_page.py": _REPOSITORY,
@@ -49,6 +50,9 @@ _VIOLATION = "test_each_violation_is_reported_alone_with_its_location"
 _TIME_LIMIT = Difference(
     "'warning' == 'error'", "A time limit that the executor cannot enforce no longer makes a plan invalid."
 )
+_PRIVATE_MODULE = Difference(
+    "cannot import name 'cold_shutdown'", "Its tasks module changes a private module, which no longer exists."
+)
 
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
 EXPECTED = {
@@ -62,6 +66,12 @@ EXPECTED = {
     ),
     "test_a_fix_gives_the_nearest_known_name": Difference(
         "or remove it", "The advice for a nearly right key is reworded, and no longer suggests removing it."
+    ),
+    "test_cold_shutdown_waits_for_an_event_that_a_frozen_broker_delays": _PRIVATE_MODULE,
+    "test_cold_shutdown_does_not_wait_for_a_lock_forever": _PRIVATE_MODULE,
+    "test_task_that_cannot_be_interrupted_finishes_during_a_cold_shutdown": Difference(
+        "because its worker must exit",
+        "Its task waits for a patched Request.cancel, which is no longer called if the pool cannot stop the task.",
     ),
     "test_the_demo_runs_on_redis_and_postgres": Difference(
         'relation "letters" does not exist',

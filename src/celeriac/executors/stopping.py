@@ -81,14 +81,18 @@ class ShutdownTimes:
         stop_timeout_s: How long tasks may run after a warm shutdown has begun.
         soft_timeout_s: The same for a cold shutdown.
         waits_twice: Whether a cold shutdown still waits if it follows a warm one.
+        spares_tasks: Whether tasks are killed only after a second request for a cold shutdown.
 
     Attributes:
         exit_at: When the process must have ended.
     """
 
-    def __init__(self, stop_timeout_s: float, soft_timeout_s: float, *, waits_twice: bool) -> None:
+    def __init__(
+        self, stop_timeout_s: float, soft_timeout_s: float, *, waits_twice: bool, spares_tasks: bool = False
+    ) -> None:
         self._stop_timeout_s, self._soft_timeout_s = stop_timeout_s, soft_timeout_s
         self._waits_twice = waits_twice
+        self._spares_tasks = spares_tasks
         self._drain_at = self._interrupt_at = self._kill_at = self.exit_at = math.inf
         self.cold_requests = 0
 
@@ -104,8 +108,10 @@ class ShutdownTimes:
             wait_s = 0.0
         self._drain_at = min(self._drain_at, now)
         self._interrupt_at = min(self._interrupt_at, now + wait_s)
-        self._kill_at = min(self._kill_at, self._interrupt_at + KILL_AFTER_S)
-        self.exit_at = min(self.exit_at, self._interrupt_at + EXIT_AFTER_S)
+        if self._spares_tasks and self.cold_requests < 2:
+            return
+        self._kill_at = min(self._kill_at, now + wait_s + KILL_AFTER_S)
+        self.exit_at = min(self.exit_at, now + wait_s + EXIT_AFTER_S)
         if is_cold and self.cold_requests > 2:
             self._kill_at = min(self._kill_at, now)
             self.exit_at = min(self.exit_at, now + _FORCED_EXIT_AFTER_S)
@@ -172,10 +178,13 @@ class Shutdown(bootsteps.StartStopStep):
         WORKER.is_interrupting = lambda: self.stage >= Stage.INTERRUPTING
         WORKER.is_green = self._executor.is_green
         soft_timeout_s = max(float(conf.worker_soft_shutdown_timeout or 0), 0.0)
+        # Celery lets a thread finish its task. Ending it sooner helps only if the worker is about to be killed.
+        spares_tasks = self._stop_timeout_s == math.inf and not self._executor.can_interrupt(is_async=False)
         self._times = ShutdownTimes(
             self._stop_timeout_s,
             min(soft_timeout_s, self._longest_drain_s),
             waits_twice=timeout is None and is_set(conf, "worker_soft_shutdown_timeout"),
+            spares_tasks=spares_tasks,
         )
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             if getattr(signal.getsignal(number), "__module__", "") != "celery.apps.worker":

@@ -165,6 +165,35 @@ def test_cold_shutdown_ends_as_soon_as_the_tasks_have_finished(project, tmp_path
     assert "Traceback" not in worker.log
 
 
+OUTLASTS_THE_TIMEOUT = """
+import os, signal, time
+import celeriac
+from celeriac.executors import stopping
+
+stopping.KILL_AFTER_S = stopping.EXIT_AFTER_S = 0.0
+app = celeriac.create_app()
+
+@app.task(name="outlasts")
+def outlasts():
+    os.kill(os.getpid(), signal.SIGQUIT)
+    time.sleep(1)
+    return "finished"
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("executor", ["threads", "solo"])
+def test_celerys_own_command_lets_a_thread_finish_during_a_cold_shutdown(project, executor):
+    shop = make_shop(project, "sqlite:///broker.db", executor, "", "", grace="1ms")
+    shop.write("proj.py", OUTLASTS_THE_TIMEOUT)
+    with closing(celeriac.create_app(shop.folder / "celeriac.toml")) as app:
+        result = app.send_task("outlasts")
+        worker = shop.start_celery("-A", "proj", "worker", "-P", executor)
+        assert worker.wait(within=90) == 0, worker.log
+        assert result.result == "finished", worker.log
+    assert waiting_count(shop) == 0
+
+
 @pytest.mark.full(except_for=["early-threads"])
 @pytest.mark.parametrize(
     "executor", ["processes", "prefork", "threads", "asyncio", "gevent", "eventlet", "solo"]

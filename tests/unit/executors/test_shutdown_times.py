@@ -42,6 +42,16 @@ def test_worker_without_a_stop_timeout_drains_indefinitely() -> None:
     assert (times.stage(1e9), times.exit_at) == (Stage.DRAINING, math.inf)
 
 
+def test_spared_tasks_are_killed_only_after_a_second_cold_request() -> None:
+    times = ShutdownTimes(math.inf, 60, waits_twice=False, spares_tasks=True)
+    times.request(0, is_cold=True)
+    assert (times.stage(1e9), times.exit_at) == (Stage.INTERRUPTING, math.inf)
+    times.request(500, is_cold=True)
+    assert times.stage(500) is Stage.INTERRUPTING
+    assert times.stage(500 + KILL_AFTER_S) is Stage.EXITING
+    assert times.exit_at == 500 + EXIT_AFTER_S
+
+
 def test_third_cold_request_gives_up_at_once() -> None:
     times = times_after(COLD, COLD, COLD)
     assert (times.stage(2), times.exit_at) == (Stage.EXITING, 4)
