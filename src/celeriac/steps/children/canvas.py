@@ -177,8 +177,8 @@ class Workflow:
         stored = backend.get_task_meta(earlier_id)
         if stored["status"] != states.SUCCESS:
             return None
-        part = _SucceededPart(task.task, app=task.app, task_id=task.id)
-        part.request = Context(id=task.id, task=task.task)  # type: ignore[no-untyped-call]
+        part = _SucceededPart(task.task, app=task.app, task_id=task.id)  # type: ignore[no-untyped-call]
+        part.request = Context(id=task.id, task=task.task)
         if task.id != earlier_id:
             backend.store_result(task.id, stored["result"], states.SUCCESS, request=part.request)
         self._succeeded_parts.append((part, stored["result"]))
