@@ -375,14 +375,14 @@ def limits_command(
     key: str | None,
     reset: bool,
     as_json: bool,
-) -> int:
+) -> None:
     """Show the running and waiting tasks of each limit and its keys, or override the limit NAME.
 
     NAME is a table under [limits] or an entry under [tasks]. An override applies to all workers and to the tasks
     that are already waiting. It lasts until it is reset, or until the limit is changed in the plan. For a table under
     [limits], --key sets how many of its permits that key may use.
 
-    On RabbitMQ and SQS, deferred tasks keep their start times. The exit code is 1 if a raised rate has such tasks.
+    On RabbitMQ and SQS, deferred tasks keep their start times.
     """
     from celeriac.control.policies import limits
     from celeriac.control.policies.limit_usage import flatten_groups, read_limit_groups
@@ -397,11 +397,10 @@ def limits_command(
     if key is not None and not is_changing:
         raise click.UsageError("--key needs --concurrency, --rate or --reset")
 
-    unreached = None
     if name is not None and is_changing:
         load = partial(project.app, with_tasks=True)
-        if unreached := limits.override_limit(plan, load, name, concurrency, rate, key):
-            echo(f"warning: {unreached.note}", err=True)
+        if note := limits.override_limit(plan, load, name, concurrency, rate, key):
+            echo(f"warning: {note}", err=True)
 
     groups = read_limit_groups(plan)
     if name is not None:
@@ -416,7 +415,6 @@ def limits_command(
         _print_limits(groups)
     else:
         echo("the plan has no limits")
-    return 1 if unreached and unreached.is_confirmed else 0
 
 
 def _print_limits(groups: list[LimitGroup]) -> None:

@@ -121,7 +121,7 @@ def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> 
     unreached = limits.override_limit(
         context.plan, context.app, name, concurrency, rate or None, key, replaces=True
     )
-    note = unreached.note if unreached else ""
+    note = unreached or ""
     done = "Changed" if concurrency or rate else "Restored"
     scope = " for that key" if key else ""
     return ActionResult(f'{done} limit "{name}"{scope}. {note}'.strip(), "/limits")

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from celeriac.control.acting import audited_action
 from celeriac.control.policies.backlogs import (
@@ -37,11 +37,8 @@ from celeriac.flow.interventions.overrides import (
     key_override_name,
 )
 from celeriac.flow.rules import TaskLimitResolver
-from celeriac.flow.throttling.rates import rate_to_spec
 from celeriac.message import TaskMessage
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern
-from celeriac.plan.brokers import capabilities_of
-from celeriac.units import parse_rate
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -49,13 +46,6 @@ if TYPE_CHECKING:
 __all__ = ["LimitReport", "get_declared_limit", "override_limit", "read_limit_usage_reports"]
 
 _MAX_CONCURRENCY = 1_000_000
-
-
-class UnreachedBacklog(NamedTuple):
-    """A sentence about the deferred tasks that a broker cannot wake, and whether some are known to stay too slow."""
-
-    note: str
-    is_confirmed: bool
 
 
 def get_declared_limit(plan: Plan, name: str) -> Policy | SharedLimit:
@@ -80,7 +70,7 @@ def override_limit(
     key: object = None,
     *,
     replaces: bool = False,
-) -> UnreachedBacklog | None:
+) -> str | None:
     """Override a limit on all workers and for its waiting tasks, until the plan changes that limit.
 
     If `concurrency` or `rate` is None, it stays as it is. If both are None, the override is removed. With `key`,
@@ -90,7 +80,7 @@ def override_limit(
         replaces: Whether a value that is None loses its override.
 
     Returns:
-        The waiting tasks that the change cannot reach on this broker, if there can be any.
+        A sentence about the waiting tasks that the change cannot reach on this broker, if there can be any.
 
     Raises:
         FlowError: If the plan has no such limit, if it cannot be changed in this way, or if the change has not
@@ -115,8 +105,6 @@ def override_limit(
         store = PauseAndOverrideStore(plan.name, context.store)
         target = key_override_name(name, own_key) if own_key else name
         former_rate = apply_limit_overrides(settings, store.limit_overrides(), name, own_key)[1]
-        # The first request at a new rate erases this evidence.
-        had_backlog = not capabilities_of(plan.broker).withdraws and _has_rate_backlog(context, name, own_key)
         store.override_limit(target, override, merges=not replaces)
         overrides = store.limit_overrides()
         new_concurrency, new_rate = apply_limit_overrides(settings, overrides, name, own_key)
@@ -137,28 +125,7 @@ def override_limit(
             if not changes_rate:
                 return None
             wake_tasks_of_rate(app, partial(_changed_rate_of, flow, name, own_key))
-    if note := unreachable_backlog_note(app):
-        return UnreachedBacklog(note, is_confirmed=had_backlog and _is_faster(new_rate, former_rate))
-    return None
-
-
-def _has_rate_backlog(context: FlowContext, name: str, key: str) -> bool:
-    """Return whether a limit's rate, or that of one key, has given out start times that are still ahead."""
-    prefix = f"rate:{context.plan.name}:"
-    for stored in context.store.time_left("backlog", prefix):
-        scope = stored.removeprefix(prefix)
-        if scope == f"limit {name}":
-            return True
-        part = part_of_queue(context, context.names.permit_queue_name("task", scope))
-        if part.entry == name and key in ("", part.key):
-            return True
-    return False
-
-
-def _is_faster(rate: str | None, other: str | None) -> bool:
-    if rate is None or other is None:
-        return False
-    return rate_to_spec(parse_rate(rate)).interval < rate_to_spec(parse_rate(other)).interval
+    return unreachable_backlog_note(app)
 
 
 def _stored_key(plan: Plan, app: Celery, name: str, text: str) -> str:
