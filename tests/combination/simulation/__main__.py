@@ -53,7 +53,7 @@ def parse_arguments() -> argparse.Namespace:
         parser.error("--jobs must be at least 1")
     try:
         arguments.scenarios = list(parse(arguments.names, arguments.store))
-    except LookupError as error:
+    except (LookupError, OSError) as error:
         parser.error(str(error))
     return arguments
 

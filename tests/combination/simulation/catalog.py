@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from simulation.generator import generate
-from simulation.scenario import SENDERS, Audit, Fault, Scenario, Send, Wait
+from simulation.scenario import FAULTS, POLICIES, SENDERS, Audit, Fault, Scenario, Send, Wait
 
 #: CI repeats every scenario in this directory.
 SAVED = Path(__file__).parents[1] / "scenarios"
@@ -47,11 +47,14 @@ def parse(names: Iterable[str], store: str | None = None) -> Iterator[tuple[str,
     """Yield each named scenario with its name. `store` replaces the scenario's own store.
 
     Raises:
-        LookupError: If a name is unknown.
+        LookupError: If a name is unknown, a range is empty or a file is not a scenario.
     """
     for name in names:
         if seeds := re.fullmatch(r"(\d+)(?:-(\d+))?", name):
-            for seed in range(int(seeds[1]), int(seeds[2] or seeds[1]) + 1):
+            numbers = range(int(seeds[1]), int(seeds[2] or seeds[1]) + 1)
+            if not numbers:
+                raise LookupError(f'the range "{name}" is empty: put the lower seed first')
+            for seed in numbers:
                 yield str(seed), generate(seed, store)
         else:
             scenario = _find(name)
@@ -61,18 +64,33 @@ def parse(names: Iterable[str], store: str | None = None) -> Iterator[tuple[str,
 def _find(name: str) -> Scenario:
     for path in (Path(name), SAVED / f"{name}.json"):
         if path.is_file():
-            return Scenario.from_json(path.read_text())
+            return _read(path)
     match name.split("/"):
         case [subject] if subject in SUBJECTS:
             return SUBJECTS[subject]
-        case [subject, kind, hand_off] if subject in SUBJECTS:
+        case [subject, kind, hand_off] if subject in SUBJECTS and hand_off.isdecimal():
+            _check_choice(kind, FAULTS)
             fault = Fault(kind, skip=int(hand_off), duration_s=7.0)
             return replace(SUBJECTS[subject], steps=(fault, *SUBJECTS[subject].steps))
         case [policies, "every sender"]:
+            for policy in policies.split("+"):
+                _check_choice(policy, POLICIES)
             return _with_every_sender(tuple(policies.split("+")))
     raise LookupError(
         f'"{name}" is not a seed, a file, a scenario in {SAVED} or one of {", ".join(SUBJECTS)}'
     )
+
+
+def _read(path: Path) -> Scenario:
+    try:
+        return Scenario.from_json(path.read_text())
+    except (KeyError, TypeError, ValueError) as error:
+        raise LookupError(f"{path} is not a saved scenario: {type(error).__name__}: {error}") from error
+
+
+def _check_choice(name: str, choices: tuple[str, ...]) -> None:
+    if name not in choices:
+        raise LookupError(f'"{name}" is not one of {", ".join(choices)}')
 
 
 def _with_every_sender(policies: tuple[str, ...]) -> Scenario:
