@@ -1,6 +1,6 @@
 """Run the checks that a release needs beyond CI, and print one table of their results.
 
-A failed stage does not stop the others. Each result is saved as soon as it is known.
+A failed stage does not stop the others. The results are saved after each stage.
 """
 
 from __future__ import annotations
@@ -8,35 +8,55 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / "build" / "release-check"
 
-#: The shell command of each stage. The short stages come first, so that their failures are known early.
+RELEASED = "tests/released"
+UPGRADES = "tests/acceptance/test_rolling_upgrade.py"
+COMBINATION = "tests/combination"
+FAULTS = (
+    "tests/soak/test_worker_kills.py",
+    "tests/network/test_network_faults.py",
+    "tests/integration/flow/test_ledger.py",
+    "tests/integration/backends/test_results_kills.py",
+)
+#: Selects the tests that CI omits and that have no stage of their own.
+OMITTED = ("--omitted", *(f"--deselect={path}" for path in (RELEASED, UPGRADES, COMBINATION, *FAULTS)))
+
+
+def pytest_command(target: str, *arguments: str) -> str:
+    """Return the command for a make target that runs pytest. Its log lists each test that takes a second or more."""
+    return f"make {target} ARGS='--durations=0 --durations-min=1 {' '.join(arguments)}'"
+
+
+#: The shell command of each stage. The stages that are most likely to prevent a release come first.
 STAGES = {
+    "container": pytest_command("containers", "-k test_etl_example_runs_a_task"),
     "package": "make package docs check-macos",
-    "released": "make test ARGS='--full tests/released'",
-    "previous-release": "make previous-release",
-    "container": "make containers ARGS='-k test_etl_example_runs_a_task'",
+    "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
+    "released": pytest_command("test", "--full", RELEASED),
+    "combination": pytest_command("test-integration", "--omitted", COMBINATION),
+    "upgrades": pytest_command("test-integration", "--omitted", "--variants=8", UPGRADES),
+    "faults": pytest_command("test-integration", "--full", *FAULTS),
+    "omitted-long": pytest_command("test-integration", *OMITTED, "--variants=1"),
+    "previous-release": pytest_command("previous-release"),
+    "omitted-applications": pytest_command("applications", "--omitted", "--variants=1"),
+    "omitted-examples": pytest_command("examples JOBS=3", "--omitted", "--variants=1"),
+    "versions": "make versions",
+    "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
     "search": "make soak MINUTES=30",
-    "omitted-quick": "make test ARGS='--omitted --deselect tests/released'",
-    "omitted-long": "make test-integration ARGS='--omitted --deselect tests/released'",
-    "omitted-applications": "make applications ARGS=--omitted",
-    "omitted-examples": "make examples ARGS=--omitted",
-    # The plateau is mostly idle, so the kills and network faults run beside it.
-    "faults": (
-        "make soak ARGS='-n 3 --dist worksteal"
-        " tests/soak/test_plateau.py tests/network/test_network_faults.py"
-        " tests/contract/test_limits_kills.py tests/integration/backends/test_results_kills.py"
-        ' -k "(reaches_a_plateau and redis) or (every_fault and right) or kills"\''
-    ),
 }
+#: These mostly wait, so they run beside the stages that follow them.
+IN_BACKGROUND = ("container", "plateau")
 
 
 @dataclass(frozen=True)
@@ -46,6 +66,11 @@ class Result:
     has_passed: bool
     seconds: float
     commit: str
+
+    @property
+    def outcome(self) -> str:
+        """The word that reports the result."""
+        return "passed" if self.has_passed else "FAILED"
 
 
 def describe_commit() -> str:
@@ -76,6 +101,38 @@ def run_stage(command: str, log: Path) -> Result:
     return Result(has_passed=exit_code == 0, seconds=time.monotonic() - started_at, commit=commit)
 
 
+def run_stages(commands: Mapping[str, str], folder: Path) -> None:
+    """Run the stages in order, and save their results."""
+    # Only this thread saves results, because another could not tell Ctrl-C from a failure.
+    unsaved: dict[str, Future[Result]] = {}
+    with ThreadPoolExecutor() as background:
+        for name, command in commands.items():
+            log = folder / f"{name}.log"
+            print(f"Running {name}. Its output is in {log}.", flush=True)
+            if name in IN_BACKGROUND:
+                unsaved[name] = background.submit(run_stage, command, log)
+            else:
+                save_result(folder, name, run_stage(command, log))
+            for finished in [other for other, future in unsaved.items() if future.done()]:
+                save_result(folder, finished, unsaved.pop(finished).result())
+        for name, future in unsaved.items():
+            save_result(folder, name, future.result())
+
+
+def restore_signals_for_stages() -> None:
+    """Keep the workers that tests send signals to from ignoring those that `nohup` or a background job ignores."""
+    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            # A new program inherits an ignored signal, but not a handler.
+            signal.signal(number, lambda *_: None)
+
+
+def save_result(folder: Path, name: str, result: Result) -> None:
+    """Save and announce a stage's result."""
+    (folder / f"{name}.json").write_text(json.dumps(asdict(result)))
+    print(f"{name} {result.outcome} after {result.seconds / 60:.1f} minutes.", flush=True)
+
+
 def read_result(folder: Path, name: str) -> Result | None:
     """Return a stage's saved result, or None if the stage has not finished."""
     path = folder / f"{name}.json"
@@ -91,8 +148,7 @@ def format_table(results: Mapping[str, Result | None]) -> str:
         if result is None:
             rows.append(f"| {name} | not run | | |")
             continue
-        outcome = "passed" if result.has_passed else "FAILED"
-        rows.append(f"| {name} | {outcome} | {result.seconds / 60:.1f} | {result.commit} |")
+        rows.append(f"| {name} | {result.outcome} | {result.seconds / 60:.1f} | {result.commit} |")
     return "\n".join(rows)
 
 
@@ -119,11 +175,7 @@ def main(arguments: Sequence[str], stages: Mapping[str, str] = STAGES, folder: P
     # After an interruption, --resume must not mistake an older result for one of this run.
     for name in names:
         (folder / f"{name}.json").unlink(missing_ok=True)
-    for name in names:
-        log = folder / f"{name}.log"
-        print(f"Running {name}. Its output is in {log}.", flush=True)
-        result = run_stage(stages[name], log)
-        (folder / f"{name}.json").write_text(json.dumps(asdict(result)))
+    run_stages({name: stages[name] for name in names}, folder)
     results = {name: read_result(folder, name) for name in stages}
     print(format_table(results))
     if all(result is not None and result.has_passed for result in results.values()):
@@ -132,6 +184,7 @@ def main(arguments: Sequence[str], stages: Mapping[str, str] = STAGES, folder: P
 
 
 if __name__ == "__main__":
+    restore_signals_for_stages()
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from itertools import combinations_with_replacement
 
@@ -27,6 +27,9 @@ def add_options(parser: pytest.Parser) -> None:
         action="store_true",
         help="run only the tests marked full, with their variants sampled in pairs",
     )
+    parser.addoption(
+        "--variants", type=int, metavar="N", help="with --omitted, run at most N variants of each test"
+    )
     parser.addoption("--soak", action="store_true", help="also run the tests marked full or soak")
     parser.addoption(
         "--timing", action="store_true", help="run the tests that have a time budget, and enforce it"
@@ -37,13 +40,19 @@ def is_full(config: pytest.Config) -> bool:
     return bool(config.getoption("--full")) or os.environ.get("CELERIAC_TEST_FULL") == "1"
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    limit = config.getoption("--variants")
+    if limit is not None and (limit < 1 or not config.getoption("--omitted")):
+        raise pytest.UsageError("--variants needs --omitted, and must be at least 1")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     check_variants_exist(items)
+    in_stage = [item for item in items if is_in_stage(config, item)]
     if config.getoption("--omitted"):
-        wanted = sample_omitted(items)
+        selected = set(sample_omitted(in_stage, config.getoption("--variants")))
     else:
-        wanted = [item for item in items if is_wanted(config, item)]
-    selected = {item for item in wanted if is_in_stage(config, item)}
+        selected = {item for item in in_stage if is_wanted(config, item)}
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
 
@@ -113,19 +122,27 @@ def check_variants_exist(items: list[pytest.Item]) -> None:
                 raise pytest.UsageError(f"{item.nodeid}: except_for names an unknown variant, {variant!r}")
 
 
-def sample_omitted(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Return enough of the cases that CI omits for every two parameter values of a test to meet, here or in CI."""
+def sample_omitted(items: list[pytest.Item], limit: int | None = None) -> list[pytest.Item]:
+    """Return enough of the cases that CI omits for every two parameter values of a test to meet, here or in CI.
+
+    With a `limit` on the cases of each test, some pairs do not meet. The tests then take turns with their values.
+    """
     cases_by_function = defaultdict(list)
     for item in items:
         if not item.get_closest_marker("soak"):
             cases_by_function[function_of(item)].append(item)
     sample = []
+    uses: Counter[str] = Counter()
     for cases in cases_by_function.values():
-        sample.extend(cover_pairs(cases))
+        cases.sort(key=lambda case: uses[variant_of(case)])
+        chosen = cover_pairs(cases)[:limit]
+        uses.update(map(variant_of, chosen))
+        sample.extend(chosen)
     return sample
 
 
 def cover_pairs(cases: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the cases that add pairs to those of CI. Of two that add equally many, the earlier is preferred."""
     pairs = {case: pairs_of(case) for case in cases}
     missing = set().union(*pairs.values())
     for case in filter(is_in_ci, cases):

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import signal
+
 import pytest
 from scripts import release_check
 
@@ -60,3 +63,28 @@ def test_unknown_stage_is_refused(check, capsys):
     with pytest.raises(SystemExit):
         check("fourth")
     assert "use one of first, second, third" in capsys.readouterr().err
+
+
+def test_background_stage_runs_beside_the_next_and_can_fail_the_check(tmp_path, capsys):
+    stages = {
+        "plateau": f"until test -e '{tmp_path}/searched'; do sleep 0.05; done; false",
+        "search": f"touch '{tmp_path}/searched'",
+    }
+    assert release_check.main([], stages, tmp_path) == 1
+    assert "| plateau | FAILED |" in capsys.readouterr().out
+
+
+def test_stage_receives_a_signal_that_the_check_ignores(tmp_path):
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        release_check.restore_signals_for_stages()
+        result = release_check.run_stage("trap 'exit 0' HUP; kill -HUP $$; false", tmp_path / "log")
+    finally:
+        signal.signal(signal.SIGHUP, before)
+    assert result.has_passed
+
+
+def test_stages_name_paths_that_exist():
+    paths = re.findall(r"tests/[\w/.]+", " ".join(release_check.STAGES.values()))
+    assert paths
+    assert [path for path in paths if not (release_check.ROOT / path).exists()] == []

@@ -12,8 +12,8 @@ import selection
 class Case:
     """The parts of a pytest item that the selection reads."""
 
-    def __init__(self, variant, *markers):
-        self.nodeid = f"tests/contract/test_queues.py::test_order[{variant}]"
+    def __init__(self, variant, *markers, test="test_order"):
+        self.nodeid = f"tests/contract/test_queues.py::{test}[{variant}]"
         self.get_closest_marker = {marker.name: marker for marker in markers}.get
 
 
@@ -49,3 +49,10 @@ def test_sample_and_ci_together_cover_every_pair_of_values():
 def test_sample_has_every_value_of_a_single_parameter_and_no_soak():
     omitted = [Case("redis", pytest.mark.full), Case("sqlite", pytest.mark.full)]
     assert selection.sample_omitted([*omitted, Case("sqs", pytest.mark.soak)]) == omitted
+
+
+def test_limited_sample_has_every_test_and_takes_turns_with_the_variants():
+    full = pytest.mark.full(except_for=["redis"])
+    cases = [Case(broker, full, test=test) for test in "abc" for broker in ("redis", "sqlite", "sqs")]
+    sample = selection.sample_omitted(cases, limit=1)
+    assert [case.nodeid.partition("::")[2] for case in sample] == ["a[sqlite]", "b[sqs]", "c[sqlite]"]
