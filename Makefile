@@ -136,7 +136,7 @@ timing: $(DEV) ## check the documented timeouts against the clock; needs an idle
 # These exercise the send path, the run path and flow control. Variants that reach little new code are left out.
 COVERAGE_TESTS := $(addprefix tests/unit/,flow publish tasks worker deadletters/test_letter_publisher.py) \
 	$(patsubst %,tests/contract/test_%.py,batches blocked_tasks breaker_stores claims flow_clocks lost_parts pending_stores) \
-	tests/contract/executors tests/combination/test_combinations.py::test_generated_scenarios_keep_the_guarantees \
+	tests/contract/executors tests/combination/test_combinations.py::test_saved_scenarios_keep_the_guarantees \
 	$(patsubst %,tests/integration/publish/test_%.py,outbox outbox_claims outbox_transactions outbox_postgres_broker) \
 	$(patsubst %,tests/integration/publish/test_sending_%.py,many outages) \
 	$(patsubst %,tests/integration/tasks/test_%.py,permanent_failures tasks_malformed tasks_stopping)
@@ -176,6 +176,7 @@ else
 endif
 
 release-check: $(DEV) ## run what a release needs beyond CI; ARGS=--resume continues, and ARGS=STAGE repeats a stage
+	scripts/install-servers
 	$(BIN)/python scripts/release_check.py $(ARGS)
 
 previous-release: $(DEV) ## run the previous release's examples and public tests on this source

@@ -96,7 +96,7 @@ def test_the_quick_start_of_the_readme_works(project, eventually):
     eventually(lambda: works(*why_succeeded), within=60)
 
 
-@pytest.mark.full(except_for=["shared_task"])
+@pytest.mark.full
 @pytest.mark.parametrize("decorator", ["shared_task", "app.task"])
 def test_the_quick_start_works_with_celerys_decorators(project, decorator):
     shop = project()

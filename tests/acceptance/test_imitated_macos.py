@@ -85,6 +85,7 @@ def shop(project):
     "executor",
     [None, *(pytest.param(name, marks=pytest.mark.full) for name in ("processes", "threads", "asyncio"))],
 )
+@pytest.mark.full
 def test_quick_start_runs_a_task(shop, executor):
     if executor:
         plan = (shop.folder / "celeriac.toml").read_text()

@@ -137,6 +137,7 @@ def test_planted_secrets_do_not_leak(project, tmp_path, eventually):
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.full(except_for=["1"])
 def test_unquoted_password_does_not_leak(project, seed):
     password = secret(random.Random(seed))
     shop = project(tasks=TASKS, environ={"CELERY_BROKER_URL": f"redis://shop:{password}@127.0.0.1:1/0"})

@@ -33,11 +33,8 @@ from simulation.scenario import (
 from simulation.search import Search
 from simulation.simulator import Report, Simulator
 
-#: Choose these again when the generator changes. A scenario that guards a fix belongs in a file instead.
-SEEDS = (
-    *(0, 1, 2, 12, 13, 14, 26, 103, 187, 283, 290, 484, 573),
-    *(769, 770, 838, 864, 886, 960, 1054, 1103, 1202, 1241, 1242, 1302, 1321, 1445),
-)
+#: A few seeds show that generated scenarios run. The search tries the others, and a fix is guarded by a file.
+SEEDS = (13, 103, 770, 1445)
 CHOICES = {
     *(*PAIRS, *FEATURES, *STORES, *FAULTS),
     *(*FORMS, *CLIENTS, *BEHAVIOURS, *RESUMES, "tenant", "is_pickled", "priority", "is_distant"),
@@ -99,8 +96,17 @@ def saved_names(pattern: str) -> list[str]:
     return sorted(str(path.relative_to(SAVED).with_suffix("")) for path in SAVED.glob(pattern))
 
 
-def test_the_seeds_in_ci_cover_every_choice():
-    assert {choice for seed in SEEDS for choice in choices_of(generate(seed))} == CHOICES
+def test_the_generator_makes_every_choice():
+    assert {choice for seed in range(1500) for choice in choices_of(generate(seed))} == CHOICES
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["9-3", "steps/boom/3", "steps/lost reply/x", "rat/every sender", pytest.param(__file__, id="file")],
+)
+def test_a_name_that_describes_no_scenario_is_refused(name):
+    with pytest.raises(LookupError):
+        list(parse([name]))
 
 
 def test_every_pair_of_policies_meets_every_fault_and_store():
@@ -114,7 +120,7 @@ def test_every_pair_of_policies_meets_every_fault_and_store():
 
 
 def test_a_file_keeps_everything_about_a_scenario():
-    for scenario in map(generate, SEEDS):
+    for scenario in map(generate, range(100)):
         assert Scenario.from_json(scenario.to_json()) == scenario
 
 
@@ -157,11 +163,11 @@ def test_a_fault_at_every_third_hand_off_keeps_the_guarantees(check):
 @pytest.mark.parametrize(
     ("subject", "store"),
     [
-        ("limits", "postgres-broker"),
+        pytest.param("limits", "postgres-broker", marks=pytest.mark.soak),
         ("children", "redis"),
-        ("steps", "redis-broker"),
+        pytest.param("steps", "redis-broker", marks=pytest.mark.soak),
         ("ordered", "redis"),
-        ("spool", "sqlite"),
+        pytest.param("spool", "sqlite", marks=pytest.mark.soak),
     ],
 )
 def test_faults_in_other_subjects_and_stores_keep_the_guarantees(check, subject, store):
@@ -171,6 +177,7 @@ def test_faults_in_other_subjects_and_stores_keep_the_guarantees(check, subject,
 @pytest.mark.parametrize(
     "policies", ["concurrency+rate", "limit+join", "limit+again", "concurrency+batch", "rate+debounce"]
 )
+@pytest.mark.full(except_for=["limit+join", "concurrency+batch"])
 def test_every_sender_keeps_the_guarantees(check, policies):
     check(f"{policies}/every sender")
 
@@ -194,6 +201,7 @@ def test_a_scenario_gives_the_same_history_again_and_with_pinned_faults(check, s
     assert simulator.run(first.pinned).history == first.history
 
 
+@pytest.mark.full
 def test_a_failure_is_saved_with_only_what_it_needs(simulator, tmp_path):
     steps = (Send(), Send(), Wait(0.4), Fault("late reply", "operator"))
     failure = simulator.run(Scenario(7, ("concurrency",), ("bare",), steps), bug="capacity-off-by-one")
@@ -202,7 +210,7 @@ def test_a_failure_is_saved_with_only_what_it_needs(simulator, tmp_path):
     assert saved == Scenario(7, ("concurrency",), steps=(Send(), Send()))
 
 
-@pytest.mark.full
+@pytest.mark.soak
 def test_a_search_ends_when_it_has_found_an_injected_bug(simulator, tmp_path):
     bug = "capacity-off-by-one"
     [path, *_] = Search(30, tmp_path, shrink_s=0, store="sqlite", bug=bug).run(first_seed=0, jobs=2)

@@ -313,6 +313,7 @@ def test_tutorial_passes_all_its_checks_on_rabbitmq(quiet):
     assert "chain(heavy_task.s(5), light_task.s())" in said
 
 
+@pytest.mark.full
 def test_picture_ordered_in_the_browser_is_rendered_published_and_announced(production, subscriber, browser):
     page = browser.open(production.site)
     page.select_option("[name=scene]", "seahorses")

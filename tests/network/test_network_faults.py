@@ -185,7 +185,7 @@ def whole_matrix() -> list[Round]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.full(except_for=["redis-wrong", "postgres-wrong"])
+@pytest.mark.full(except_for=["redis-wrong"])
 @pytest.mark.parametrize("clocks", ["right", "wrong"])
 @pytest.mark.parametrize("broker", BROKERS)
 def test_sample_of_faults_loses_nothing(broker, clocks, servers, skews_s, tmp_path, time_budget):

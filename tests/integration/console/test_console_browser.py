@@ -228,6 +228,7 @@ def test_live_update_waits_while_text_is_selected(site: Site, browser: Browser) 
     assert summary(page) == "There are 2 dead tasks in 1 group."
 
 
+@pytest.mark.full
 def test_page_reports_a_lost_connection_and_recovers(site: Site, browser: Browser) -> None:
     browser.forgive("Failed to fetch|ERR_FAILED")
     page = open_page(browser, f"{site.url}/failures")
@@ -319,6 +320,7 @@ def test_no_page_is_wider_than_its_window_and_hostile_text_runs_nothing(
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.full
 def test_every_page_is_accessible_and_fits_a_phone(
     busy: BusyConsole, browser: Browser, is_full_run: bool
 ) -> None:

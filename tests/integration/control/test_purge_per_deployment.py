@@ -82,6 +82,7 @@ def test_deployment_changes_with_the_code_the_plan_and_the_variable(project, mon
 
 
 @pytest.mark.parametrize("target", ["compose", "systemd", "supervisor", "kubernetes", "helm"])
+@pytest.mark.full(except_for=["compose", "kubernetes"])
 def test_rendered_commands_purge_once_and_protect_flower(project, target):
     servers = 'broker = "redis://redis.example/0"\nstate = "postgresql://db.example/shop"\n'
     plan = PLAN.replace("[queues.default]", servers + "[queues.default]")

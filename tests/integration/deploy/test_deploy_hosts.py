@@ -174,7 +174,7 @@ def start_unit(shop: Project, file: Path, instance: str = "1") -> Running:
 @pytest.mark.parametrize(
     "name", ["shop-web@.service", "shop-recorder.service", "shop-beat.service", "shop-metrics.service"]
 )
-@pytest.mark.full(except_for=["shop-beat.service"])
+@pytest.mark.full
 def test_every_unit_starts_and_notifies_readiness(shop: Project, notified: Notified, name: str) -> None:
     file = rendered(shop, "systemd") / name
     assert unit_line(file, "Type") == "notify"

@@ -69,17 +69,7 @@ def worker_command(system: str, slots: int) -> list[str]:
     return [str(PROGRAMS / "celery"), *options.split()]
 
 
-@pytest.mark.full(
-    except_for=[
-        "crashes",
-        "delays",
-        "warm_shutdown",
-        "outcomes",
-        "cold_shutdown",
-        "killed_main_process",
-        "limits",
-    ]
-)
+@pytest.mark.full(except_for=["outcomes", "crashes", "cold_shutdown", "killed_main_process"])
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_application_observes_only_the_documented_differences(scenario, tmp_path, redis_server, request):
     slots, features, settings = SCENARIOS[scenario]

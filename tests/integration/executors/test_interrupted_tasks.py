@@ -186,6 +186,7 @@ def test_soft_time_limit_ends_only_the_commands_of_that_task(shop, catches):
 
 
 @pytest.mark.parametrize("number", ["SIGTERM", pytest.param("SIGKILL", marks=pytest.mark.full)])
+@pytest.mark.full(except_for=["processes-SIGTERM"])
 def test_termination_ends_only_the_commands_of_that_task(shop, number):
     (key, result), (other_key, other) = shop.start("convert"), shop.start("convert")
     neighbours = [shop.process(other_key, name) for name in (*COMMANDS, "daemon")]
@@ -197,6 +198,7 @@ def test_termination_ends_only_the_commands_of_that_task(shop, number):
     shop.wait_until_ended(other_key)
 
 
+@pytest.mark.full(except_for=["asyncio"])
 def test_slot_is_replaced_after_a_soft_limit_has_ended_its_commands(shop):
     require(shop, "processes", "prefork")
     key, result = shop.start("convert", True)
@@ -208,6 +210,7 @@ def test_slot_is_replaced_after_a_soft_limit_has_ended_its_commands(shop):
     eventually(lambda: not is_running(slot), within=60)
 
 
+@pytest.mark.full(except_for=["processes"])
 def test_crash_of_a_slot_ends_the_commands_of_its_task(shop):
     require(shop, "processes", "prefork")
     key, result = shop.start("crash")

@@ -34,7 +34,7 @@ def outcome_of(name: str, folder: Path, select: tuple[str, ...], within_s: float
 
 @pytest.mark.timeout(3 * QUICK_WITHIN_S + 60)
 @pytest.mark.parametrize("name", ["redis-prefork", "redis-processes", "postgres-prefork"])
-@pytest.mark.full(except_for=["redis-prefork"])
+@pytest.mark.full
 def test_subset_of_celerys_own_tests_passes(name: str, tmp_path: Path) -> None:
     outcome = outcome_of(name, tmp_path, QUICK, QUICK_WITHIN_S)
     assert surprises(name, outcome) == {}

@@ -68,6 +68,7 @@ def slots_sent(app: Celery) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_schedules_that_are_due_together_are_sent_together(beat: Callable[..., Any]) -> None:
     declared = {
         f"{number:04}": {

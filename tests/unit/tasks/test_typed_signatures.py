@@ -64,7 +64,7 @@ follow_imports = silent
 """
 
 
-@pytest.mark.full(except_for=["mypy"])
+@pytest.mark.full
 @pytest.mark.parametrize("checker", CHECKERS)
 @pytest.mark.slow
 def test_exactly_the_wrong_calls_are_reported(checker, tmp_path):

@@ -118,7 +118,7 @@ def test_a_delayed_task_runs_when_it_is_due(shop: Project, time_budget) -> None:
     time_budget(max(late), 5)
 
 
-@pytest.mark.full(except_for=["oldest"])
+@pytest.mark.full(except_for=["newest"])
 def test_a_retry_waits_at_the_broker_and_comes_back_to_its_queue(shop: Project, time_budget) -> None:
     took, queue = ask(
         shop, "began = time.time()\nran, queue = t.mail.delay().get(timeout=60)\nout = [ran - began, queue]"
