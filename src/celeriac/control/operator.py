@@ -163,7 +163,7 @@ class Operator:
         """Let `ordered` keys continue without the calls that they are waiting for.
 
         Raises:
-            FlowError: If no key is waiting for one of the calls, or if one is running.
+            FlowError: If no key is waiting for one of the calls, or if one is running or shares its id.
         """
         skipping.skip(self._plan, self._app, _ids(ids))
 

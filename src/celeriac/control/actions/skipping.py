@@ -42,7 +42,8 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
     """Advance the keys that are waiting for these calls. A call is revoked, unless it is a dead letter.
 
     Raises:
-        FlowError: If no ordered key is waiting for one of the calls, or if one is running. Nothing is skipped then.
+        FlowError: If no ordered key is waiting for one of the calls, if one is running, or if revoking one would
+            also revoke a blocked call with its id. Nothing is skipped then.
         CoordinationError: If the coordination store is unavailable.
     """
     flow = get_flow_control(app)
@@ -51,9 +52,13 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
         for task_id in ids:
             _require_waiting_key(task_id, turns[task_id])
         holds = flow.holds.read()
+        held_by_letters = set(map(flow.holds.limit_of, holds))
+        unfinished = [task_id for task_id in ids if not held_by_letters.issuperset(turns[task_id])]
+        for task_id in unfinished:
+            _require_unshared_id(flow.context, task_id, turns[task_id])
         for task_id in ids:
             letters = [hold for hold in holds if flow.holds.limit_of(hold) in turns[task_id]]
-            if not letters:
+            if task_id in unfinished:
                 _revoke(plan, app, task_id)
             flow.endings.note_end(task_id)
             for limit, holder in turns[task_id].items():
@@ -92,6 +97,22 @@ def _require_waiting_key(task_id: str, turns: dict[str, PermitHolder]) -> None:
             f"task {task_id} is running, or its worker has only just died. Nothing was skipped.",
             fix=f"wait for it, or stop it: celeriac cancel {shell_quote(task_id)}",
         )
+
+
+def _require_unshared_id(context: FlowContext, task_id: str, turns: dict[str, PermitHolder]) -> None:
+    """Protect the blocked calls that reuse a task id, because Celery revokes by id."""
+    default_ticket = permit_ticket_of_task_id(task_id)
+    if context.permits.find_parked_task(default_ticket) is None:
+        return
+    # The call that has the turn can be parked too, at a pause or a shared limit.
+    own_tickets = {holder.ticket for holder in turns.values()}
+    for parked in context.permits.iter_parked_messages(context.names.prefix):
+        if task_id_of_ticket(parked.ticket) == default_ticket and parked.ticket not in own_tickets:
+            raise FlowError(
+                "FLOW-082",
+                f"another waiting call has the id {task_id}, and would be revoked too. Nothing was skipped.",
+                fix=f"wait for the first call, or cancel them all: celeriac cancel {shell_quote(task_id)}",
+            )
 
 
 def _revoke(plan: Plan, app: Celery, task_id: str) -> None:
