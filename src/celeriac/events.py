@@ -178,6 +178,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "row {row} of the outbox cannot be sent and was quarantined: {error}",
     ),
+    "outbox.repeated": (
+        logging.WARNING,
+        "the ordered call {task}[{task_id}] was taken over from an interrupted publisher; "
+        "if that had sent it too, it can run again after later calls",
+    ),
     "outbox.trouble": (logging.ERROR, "tasks in the outbox cannot be sent, retrying: {error}"),
     "letter.written": (logging.ERROR, "task {task}[{task_id}] is now dead letter {letter}: {reason}"),
     "letter.recorded": (logging.INFO, "dead letters recorded: {count}"),
@@ -464,6 +469,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     ),
     "pulse.unwritten": (logging.WARNING, "the heartbeat file {path} cannot be written: {error}"),
     "up.edit_refused": (logging.ERROR, "the edited plan has errors, so the old one stays in use:\n{error}"),
+    "flow.order_delayed": (
+        logging.WARNING,
+        "a call of the ordered task {task} was sent with a delay, so later calls can overtake it, "
+        "even those with the same delay; send it without countdown or eta",
+    ),
     "flow.order_unknown": (
         logging.WARNING,
         "a call of the ordered task {task} was sent without its key, so later calls can overtake it; "

@@ -328,6 +328,27 @@ def test_calls_with_one_id_that_a_worker_places_take_separate_turns(open_ledger)
     assert ledger.run() == "a1 a2"
 
 
+def test_a_worker_warns_once_that_delayed_calls_can_be_overtaken(open_ledger, caplog):
+    ledger = open_ledger(**ORDERED)
+    placer = CallPlacer(SimpleNamespace(app=ledger.app, connection_errors=()))
+    ledger.send("a1 b1", countdown=600)
+    ledger.wake()
+    for received in (ledger.fetch(), ledger.fetch()):
+        received.delivery_info["due_in_s"] = 0
+        placer.park(received)
+    assert caplog.text.count("was sent with a delay") == 1
+
+
+@every_route
+def test_skipping_a_call_never_revokes_a_blocked_one_with_its_id(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.send("b1")
+    ledger.send("a1 a2", task_id="reused")
+    with pytest.raises(FlowError, match="would be revoked too"):
+        ledger.operator.skip([ledger.ids["b1"], "reused"])
+    assert ledger.run() == "b1 a1 a2"
+
+
 def test_the_replay_of_a_call_that_never_had_its_turn_waits_for_the_earlier_letter(stopped):
     earlier = stopped.letter()
     stopped.send("a4", after=[stopped.app.AsyncResult(stopped.ids["a1"])])

@@ -72,6 +72,8 @@ class StoredMessageSender:
         self.app = app
         self._publisher = publisher
         self.takes_once = takes_once
+        #: How many batches have been accepted.
+        self.sent_count = 0
 
     def __call__(self, batch: Sequence[TaskMessage]) -> None:
         """Publish one batch. Raise `BrokerOutage`, `QueueFull`, or the error with which the broker rejects it."""
@@ -81,6 +83,7 @@ class StoredMessageSender:
                 if not self.is_sequential(message.name):
                     message.once = None
         self._publisher.send_stored_messages(batch)
+        self.sent_count += 1
 
     def is_sequential(self, task: str) -> bool:
         """Return whether the calls of a task belong to sequences."""
@@ -133,13 +136,18 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
 
 
 def publish_and_delete_records(
-    store: UnsentRecordStore, send: StoredMessageSender, records: Sequence[SpoolRecord], full: set[str]
+    store: UnsentRecordStore,
+    send: StoredMessageSender,
+    records: Sequence[SpoolRecord],
+    full: set[str],
+    should_stop: Callable[[], bool] = bool,
 ) -> list[DecodedRecord]:
     """Publish records, delete them from their store, and return the deleted records.
 
     If a queue has room for only some of a record's tasks, only those are deleted and returned.
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
     A record that follows an unsent one of its sequence is skipped too.
+    If records are sent one by one, the rest is skipped once `should_stop` returns True.
 
     Raises:
         BrokerOutage: If the broker is unavailable.
@@ -161,6 +169,8 @@ def publish_and_delete_records(
     deleted = []
     halted: set[CallSequence] = set()
     for record, batch in readable:
+        if should_stop():
+            break
         sequences = send.sequences_of(batch)
         sent = [] if sequences & halted else _send_single_record(store, send, record, batch, full)
         if len(sent) < len(batch):

@@ -42,7 +42,8 @@ class CallPlacer:
         self._consumer = consumer
         self._app = consumer.app
         self._guard = message_guard_of(self._app)
-        self._reported: set[str] = set()
+        self._reported_keyless: set[str] = set()
+        self._reported_delayed: set[str] = set()
         self.tasks = {
             name: task
             for task in self._app.tasks.values()
@@ -60,9 +61,8 @@ class CallPlacer:
             message = self._keyed_copy(task, received)
         except Exception:  # The slot meets the same problem, and makes the message a dead letter.
             return False
-        if arrived.key is None and policy_of(task).ordered and task.name not in self._reported:
-            self._reported.add(task.name)
-            emit("flow", "flow.order_unknown", task=task.name)
+        if policy_of(task).ordered:
+            self._warn_of_unknown_order(task.name, arrived)
         try:
             is_parked = get_flow_control(self._app).admission.join_line(message)
         except CoordinationError as error:
@@ -76,6 +76,14 @@ class CallPlacer:
         else:
             arrived.reserved = message.reserved
         return is_parked
+
+    def _warn_of_unknown_order(self, task: str, arrived: TaskMessage) -> None:
+        if arrived.key is None and task not in self._reported_keyless:
+            self._reported_keyless.add(task)
+            emit("flow", "flow.order_unknown", task=task)
+        if arrived.due_at and task not in self._reported_delayed:
+            self._reported_delayed.add(task)
+            emit("flow", "flow.order_delayed", task=task)
 
     def _needs_place(self, task: Any, received: Any) -> bool:
         message = TaskMessage(headers=received.headers)

@@ -66,11 +66,17 @@ stopping = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 engine = sqlalchemy.create_engine(sys.argv[1])
 increment = sqlalchemy.text("UPDATE accounts SET entries = entries + 1 WHERE id = :id RETURNING entries")
-while not stopping.wait(random.uniform(0, 1)):
+
+def commit(count):
     with engine.begin() as connection, celeriac.outbox(connection):
-        for account in sorted(random.choices(range({ACCOUNTS}), k=random.choice([1, 1, 6]))):
+        for account in sorted(random.choices(range({ACCOUNTS}), k=count)):
             post.delay(account, connection.scalar(increment, {{"id": account}}))
     print("committed", flush=True)
+
+while not stopping.wait(random.uniform(0, 0.6)):
+    commit(random.choice([1, 1, 6]))
+# The process exits while its relay has a backlog.
+commit(int(sys.argv[2]))
 """
 
 
@@ -128,7 +134,8 @@ def start_worker(shop: Project) -> Running:
 @pytest.mark.full(except_for=["redis"])
 def test_the_order_holds_whichever_processes_a_deploy_updates_first(shop, database, is_full_run):
     def start_web() -> Running:
-        web = shop.start(sys.executable, "web.py", database.url.render_as_string(hide_password=False))
+        url = database.url.render_as_string(hide_password=False)
+        web = shop.start(sys.executable, "web.py", url, "150" if is_full_run else "30")
         web.wait_for_log("committed", within=120)
         return web
 

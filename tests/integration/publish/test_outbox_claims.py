@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 from threading import Event
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import psycopg
@@ -218,24 +219,53 @@ def test_ordered_calls_stay_in_the_outbox_while_they_cannot_be_placed(ledger: Ce
         assert lockable_rows(outbox) == [1, 2, 3]
 
 
-def test_an_exiting_process_finishes_its_batch_and_starts_no_other(
-    ledger: Celery, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("takes_once", [True, False])
+@pytest.mark.parametrize("process", ["sender", "sender after an outage", "pool process"])
+def test_an_exiting_process_finishes_its_send_and_starts_no_other(
+    ledger: Celery, monkeypatch: pytest.MonkeyPatch, process: str, takes_once: bool
 ) -> None:
     relay = OutboxRelay(ledger)
+    relay._send = make_stored_message_sender(ledger)
+    relay._send.takes_once = takes_once
+    if process == "sender after an outage":
+        relay._log_relay_error(OSError("down"))
     has_started = Event()
-    publish = relays_module.publish_and_delete_records
+    publish = relay._send._publisher.send_stored_messages
 
-    def publish_during_exit(*arguments):
-        has_started.set()
-        assert relay._exiting.wait(60)
-        return publish(*arguments)
+    def publish_during_exit(batch):
+        if relay._send.sent_count:
+            has_started.set()
+            assert relay._exiting.wait(60)
+        publish(batch)
 
-    monkeypatch.setattr(relays_module, "publish_and_delete_records", publish_during_exit)
-    monkeypatch.setattr(relays_module, "_BATCH_SIZES", {True: 1})
+    monkeypatch.setattr(relay._send._publisher, "send_stored_messages", publish_during_exit)
+    monkeypatch.setattr(relays_module, "_BATCH_SIZES", {True: 1, False: 20})
     monkeypatch.setattr(relays_module, "CLAIM_S", 600.0)
     with ThreadPoolExecutor() as pool, closing(Outbox(ledger.celeriac.plan)) as outbox:
         pool.submit(relay._publish_pending_rows)
         assert has_started.wait(60)
-        relay._wait_until_idle()
-        assert outbox.stats().tasks == 3
+        if process == "pool process":
+            monkeypatch.setattr(relays_module, "SLOT", SimpleNamespace(is_own_process=True))
+            monkeypatch.setattr(relays_module, "_relays", {ledger: relay})
+            relays_module._finish_publishing()
+        else:
+            relay._wait_until_idle()
+        assert lockable_rows(outbox) == [3, 4]
     relay._outbox.close()
+
+
+@pytest.mark.parametrize("takes_once", [True, False])
+def test_a_relay_names_the_ordered_call_that_a_dead_one_may_have_sent(
+    ledger: Celery, caplog: pytest.LogCaptureFixture, takes_once: bool
+) -> None:
+    send = make_stored_message_sender(ledger)
+    send.takes_once = takes_once
+    with closing(Outbox(ledger.celeriac.plan)) as outbox:
+        rows = outbox._table
+        with outbox._open_connection() as connection:
+            connection.execute(rows.update().where(rows.c.id != 2).values(trouble=claims.LAPSED))
+            first = connection.execute(rows.select().where(rows.c.id == 1)).one()
+            connection.commit()
+        assert drain_outbox(outbox, send) == (4, False)
+    warnings = [message for message in caplog.messages if "interrupted publisher" in message]
+    assert [first.task_id in warning for warning in warnings] == ([] if takes_once else [True])

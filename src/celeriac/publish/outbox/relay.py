@@ -28,7 +28,7 @@ from celeriac.publish.outbox.claims import CLAIM_S
 from celeriac.publish.outbox.databases import outbox_not_configured_error
 from celeriac.publish.outbox.destination import OutboxTableLocator
 from celeriac.publish.outbox.direct import DirectBrokerInserter
-from celeriac.publish.outbox.sequences import find_overtaking_rows, has_ordered_calls
+from celeriac.publish.outbox.sequences import find_overtaking_rows, has_ordered_calls, warn_of_repeated_calls
 from celeriac.publish.outbox.store import Outbox, OutboxLocked
 from celeriac.publish.spool import SpoolRecord
 from celeriac.runtime import runtime_of
@@ -56,7 +56,7 @@ _EXIT_WAIT_S = 1.0
 def drain_outbox(
     outbox: Outbox, send: StoredMessageSender, should_stop: Callable[[], bool] = bool
 ) -> tuple[int, bool]:
-    """Publish the pending rows in order, unless `should_stop` returns True before a batch.
+    """Publish the pending rows in order, until `should_stop` returns True between two sends.
 
     Returns:
         The number of tasks published, and whether rows remain, for example because a queue is full.
@@ -80,7 +80,7 @@ def drain_outbox(
                 is_store_available = is_store_available and _change_schedules(outbox, send.app, changes)
                 messages = [record for record in records if record not in changes]
                 quarantined_before = outbox.quarantined_count
-                deleted = _publish_rows(outbox, send, messages, full_queues)
+                deleted = _publish_rows(outbox, send, messages, full_queues, should_stop)
                 settled = len(deleted) + outbox.quarantined_count - quarantined_before
                 has_waiting_rows |= settled < len(messages)
             published += sum(record.tasks for record, _ in deleted)
@@ -95,20 +95,28 @@ def drain_outbox(
 
 
 def _publish_rows(
-    outbox: Outbox, send: StoredMessageSender, rows: Sequence[SpoolRecord], full_queues: set[str]
+    outbox: Outbox,
+    send: StoredMessageSender,
+    rows: Sequence[SpoolRecord],
+    full_queues: set[str],
+    should_stop: Callable[[], bool],
 ) -> list[DecodedRecord]:
     overtaking = find_overtaking_rows(outbox, send, rows)
     rows = [row for row in rows if row.number not in overtaking]
     if not rows:
         return []
-    if not send.takes_once and has_ordered_calls(send.app, rows):
+    may_repeat_ordered_calls = not send.takes_once and has_ordered_calls(send.app, rows)
+    if may_repeat_ordered_calls:
         # After a crash, the batch's first calls would otherwise run again after its last.
         outbox.commit_each_change()
     waiting = CAN_WAIT.set(True)
     try:
-        return publish_and_delete_records(outbox, send, rows, full_queues)
+        published = publish_and_delete_records(outbox, send, rows, full_queues, should_stop)
     finally:
         CAN_WAIT.reset(waiting)
+    if may_repeat_ordered_calls:
+        warn_of_repeated_calls(outbox, send.app, published)
+    return published
 
 
 def _change_schedules(outbox: Outbox, app: Any, changes: Sequence[SpoolRecord]) -> bool:
@@ -201,6 +209,7 @@ class OutboxRelay:
         self._lock = threading.Lock()
         self._publishing = threading.Lock()
         self._exiting = threading.Event()
+        self._sent_count_at_failure: int | None = None
         self._queues_to_announce: set[str] = set()
         self._watched: dict[RelayWakeup, tuple[Callable[[], bool], float]] = {}
 
@@ -328,16 +337,21 @@ class OutboxRelay:
 
     def _log_relay_error(self, error: Exception) -> None:
         self._has_failed = True
+        if self._send is not None:
+            self._sent_count_at_failure = self._send.sent_count
         emit(
             "tasks", "outbox.away" if isinstance(error, BrokerOutage) else "outbox.trouble", error=str(error)
         )
 
     def _wait_until_idle(self) -> None:
+        """Publish for a moment longer, and then stop between two sends, because the process is exiting."""
         reset_if_forked()
         self._idle.wait(_EXIT_WAIT_S)
         self._exiting.set()
-        # Another relay would publish an interrupted batch again, and RabbitMQ and SQS would run it twice.
-        if not self._has_failed and self._publishing.acquire(timeout=CLAIM_S):
+        if self._send is None or self._send.sent_count == self._sent_count_at_failure:
+            return  # An outage must not delay the exit.
+        # Another relay would publish an interrupted row again, and RabbitMQ and SQS would run it twice.
+        if self._publishing.acquire(timeout=CLAIM_S):
             self._publishing.release()
 
 
@@ -371,3 +385,11 @@ def start_relay_when_worker_is_ready(app: Any) -> None:
             get_relay(app).publish_leftovers_periodically()
 
     signals.worker_ready.connect(start_relay, weak=False)
+    signals.worker_process_shutdown.connect(_finish_publishing)
+
+
+def _finish_publishing(**_: Any) -> None:
+    """Wait for the relays of a pool process, which exits without running `atexit` handlers."""
+    if SLOT.is_own_process:
+        for relay in list(_relays.values()):
+            relay._wait_until_idle()

@@ -11,8 +11,9 @@ from contextlib import suppress
 
 from celery import Celery
 
+from celeriac.events import emit
 from celeriac.message.codec import UnreadableRecord, decode_record
-from celeriac.publish.draining import CallSequence, StoredMessageSender, sequence_of
+from celeriac.publish.draining import CallSequence, DecodedRecord, StoredMessageSender, sequence_of
 from celeriac.publish.outbox.store import Outbox
 from celeriac.publish.spool import SpoolRecord
 
@@ -54,6 +55,17 @@ def has_ordered_calls(app: Celery, records: Sequence[SpoolRecord]) -> bool:
     """Return whether one of these rows belongs to an `ordered` key."""
     sequences = (_sequence_of(app, record) for record in records)
     return any(sequence.is_ordered for sequence in sequences if sequence is not None)
+
+
+def warn_of_repeated_calls(outbox: Outbox, app: Celery, published: Sequence[DecodedRecord]) -> None:
+    """Name the `ordered` calls that another relay may have published too. Only a key's first row can be one."""
+    reported: set[CallSequence] = set()
+    taken_over = (batch[0] for record, batch in published if outbox.was_shared(record.number))
+    for message in taken_over:
+        sequence = sequence_of(app, message)
+        if sequence is not None and sequence.is_ordered and sequence not in reported:
+            reported.add(sequence)
+            emit("tasks", "outbox.repeated", task=message.name, task_id=message.id)
 
 
 def find_quarantined_predecessor(
