@@ -58,14 +58,18 @@ class StoreClock:
         valid_s = _RETRY_S
         try:
             for _ in range(2):
-                before, stored, after = self._host.wall(), self._read(), self._host.wall()
-                least_s, most_s = stored - after, stored - before
-                # The estimate only changes if the reply contradicts it, so a slow reply does not spoil a good one.
-                candidates = (
-                    (0.0, self.last_offset_s) if after - before < _PRECISE_S else (self.last_offset_s,)
-                )
-                self.last_offset_s = next((item for item in candidates if least_s <= item <= most_s), least_s)
-                if after - before < _PRECISE_S:
+                before = self._host.wall()
+                stored = self._read()
+                after = self._host.wall()
+                least_s = stored - after
+                most_s = stored - before
+                is_precise = after - before < _PRECISE_S
+                if is_precise and least_s <= 0 <= most_s:
+                    self.last_offset_s = 0.0
+                else:
+                    # Change the estimate only as far as the reply requires, so that a slow reply cannot spoil it.
+                    self.last_offset_s = min(max(self.last_offset_s, least_s), most_s)
+                if is_precise:
                     break
             valid_s = _MEASURE_EVERY_S
         finally:

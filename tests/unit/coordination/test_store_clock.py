@@ -40,6 +40,12 @@ def test_a_slow_reply_does_not_spoil_an_earlier_measurement() -> None:
     assert server.clock.offset_s() == offset_s
 
 
+def test_a_slow_reply_does_not_turn_a_small_difference_into_a_large_one() -> None:
+    server = Server(-0.001)
+    server.reply_s = 2.0
+    assert server.clock.offset_s() == pytest.approx(-0.001)
+
+
 def test_the_last_offset_stays_in_use_during_an_outage() -> None:
     server = Server(-600)
     offset_s = server.clock.offset_s()
