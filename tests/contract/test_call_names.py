@@ -22,6 +22,7 @@ from celeriac.errors import NotNow
 from celeriac.message import TaskMessage
 from celeriac.message.received import foreign_headers
 from celeriac.message.validation import request_fields_for_result_backend
+from celeriac.steps.journals import claimed_journal
 from celeriac.worker.refusing import LateCopy
 from support.waiting import eventually
 
@@ -148,6 +149,30 @@ def test_late_copy_leaves_a_failure_in_place(shop: Shop, successor: str, track_s
     assert state_of(shop) == "FAILURE"
     redeliver(shop, original)
     assert state_of(shop) == "FAILURE"
+
+
+def test_copy_that_arrives_after_its_journal_has_expired_runs_to_its_end(
+    shop: Shop, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(claimed_journal, "KEPT_AFTER_SENDS", timedelta(milliseconds=1))
+
+    @shop.task
+    def book() -> None:
+        celeriac.step("reserve", shop.note, "reserve")
+        celeriac.sleep("rest", 60)
+        celeriac.step("release", shop.note, "release")
+
+    book.apply_async(task_id="order")
+    original = shop.deliver()
+    shop.wake()
+    shop.drain()
+    eventually(lambda: not shop.documents())
+    redeliver(shop, original)
+    shop.drain()
+    shop.wake()
+    shop.drain()
+    assert (shop.ran, state_of(shop)) == (["reserve", "release"] * 2, "SUCCESS")
+    eventually(lambda: not shop.documents())
 
 
 def test_rescheduling_moves_every_copy_of_a_call_and_no_other_call(shop: Shop) -> None:

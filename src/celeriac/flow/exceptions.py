@@ -42,10 +42,12 @@ class Suspension(NotNow):
         parked_for: How long it may be parked in the coordination store, instead of waiting at the broker.
         wakes: The key of the sleep that the next message ends.
         has_progressed: Whether it has stored a checkpoint since its last crash.
+        journal_started_at: When its journal was created, in epoch seconds.
     """
 
     cause = wakes = ""
     has_progressed = False
+    journal_started_at = 0.0
     parked_for = timedelta()
 
 

@@ -80,7 +80,8 @@ def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: S
     assert message.resume is not None
     journal, suspensions, wakes = message.resume
     message.resume = wire.Resume(journal, suspensions + 1, suspension.wakes or wakes)
-    attempt = [journal, message.generation, message.retries_made, suspensions]
+    # A late copy can start an expired journal again under the same id, while the broker still has the former's keys.
+    attempt = [journal, suspension.journal_started_at, message.generation, message.retries_made, suspensions]
     message.once = wire.HELD_ONCE + short_sha256_digest(repr(attempt))
     if wire.has_crash_count(message.headers) and suspension.has_progressed:
         message.forget_crashes()

@@ -397,6 +397,8 @@ class ResumableRun:
             return
         if isinstance(stop, Suspension):
             stop.has_progressed = self.session.has_progressed
+            if self.session.is_open:
+                stop.journal_started_at = self.journal.head.started_at
             self.waits.direct_next_message(stop)
         elif isinstance(stop, Cancelled):
             emit("tasks", "steps.cancelled", task=self.task_name, task_id=request.id)
