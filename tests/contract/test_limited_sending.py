@@ -16,6 +16,7 @@ from redis import Redis
 
 from applications.inline_shop import MakeShop, Shop
 from celeriac import NotSent, Policy, Queue, send_many
+from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.errors import BrokerUnavailable, QueueFull
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
@@ -355,9 +356,9 @@ def test_an_unconfirmed_commit_is_repeated_once(make_shop: MakeShop, is_committe
     failures = [lost]
     run_pipeline = AutocommitConnection.run_pipeline
 
-    def lose_first_commit(session, statements):
+    def lose_first_commit(session, statements, **options):
         if not failures or not any("celeriac_send" in statement for statement, _ in statements):
-            return run_pipeline(session, statements)
+            return run_pipeline(session, statements, **options)
         if is_committed:
             run_pipeline(session, statements)
         raise failures.pop()
@@ -402,6 +403,28 @@ def test_a_permit_is_released_while_the_broker_refuses_the_next_task(
     run(shop, running)
     (handoff,) = shop.flow.store.permits.released_unconfirmed_tasks(shop.flow.context.names.prefix)
     assert shop.flow.store.permits.running_and_reserved_tickets(handoff.limit) == [second]
+
+
+@transaction_only
+@pytest.mark.parametrize("does_continue", [False, True])
+def test_a_task_runs_once_if_the_sweeper_overtakes_its_release(
+    make_shop: MakeShop, postgres_url: str, does_continue: bool
+) -> None:
+    shop = make_shop(ONE)
+    send(shop, 3)
+    release = SqlPermitStore.release
+
+    def release_and_stall(*args, **kwargs):
+        handoffs = release(*args, **kwargs)
+        with psycopg.connect(postgres_url) as session:
+            session.execute("UPDATE store.celeriac_permits SET lapses_at = 1 WHERE lapses_at > 0")
+            session.execute("UPDATE store.celeriac_limits SET look_at = 1")
+        shop.flow.sweeper.sweep_due_limits()
+        return handoffs if does_continue else []
+
+    with patch.object(SqlPermitStore, "release", release_and_stall):
+        assert step(shop) == [0]
+    assert steps(shop) == [[1], [2]]
 
 
 @transaction_only

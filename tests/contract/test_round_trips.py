@@ -9,10 +9,13 @@ from datetime import timedelta
 from itertools import pairwise
 from uuid import uuid4
 
+import psycopg
 import pytest
+from celery import chain
 from celery.signals import task_prerun
 from psycopg.pq import TransactionStatus
 
+import celeriac
 from applications.inline_shop import Shop
 from celeriac.coordination import ABSENT, RateSpec, open_coordination
 from celeriac.coordination.permits import (
@@ -21,7 +24,10 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     Reservation,
 )
-from celeriac.plan import Policy, Unique
+from celeriac.plan import Policy, Queue, SharedLimit, Unique
+from celeriac.publish.draining import make_stored_message_sender
+from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
+from celeriac.publish.outbox.store import Outbox
 from celeriac.stores.postgres_connection import PostgresConnection
 from servers.pgbouncer_server import running_pgbouncer
 
@@ -75,6 +81,7 @@ def trips(monkeypatch):
     monkeypatch.setattr("celeriac.stores.postgres_connection._REPLAN_EVERY_S", 3600)
     monkeypatch.setattr("celeriac.coordination.clock._MEASURE_EVERY_S", 3600)
     monkeypatch.setattr("celeriac.coordination.clock._JUMP_S", 3600)
+    monkeypatch.setattr("celeriac.flow.throttling.charges._PAUSE_FRESH_S", -1)
     return counted
 
 
@@ -133,6 +140,8 @@ def test_a_claim_or_a_checkpoint_is_one_request(store, trips):
     version = trips.expect(1, store.compare_and_swap, key, ABSENT, b"first")
     assert trips.expect(1, store.compare_and_swap, key, version, b"second") != ABSENT
     assert trips.expect(1, store.compare_and_swap, key, version, b"third") == ABSENT
+    found, missing, again = trips.expect(1, store.load_documents, [key, "missing", key])
+    assert (found.value, missing, again) == (b"second", None, found)
 
 
 def test_a_libpq_without_pipelines_sends_the_statements_separately(store, monkeypatch):
@@ -155,21 +164,21 @@ def open_shop(server_url, tmp_path, trips, monkeypatch):
     """Return an app that has yet to connect to its existing tables. Notifications are left out, as in a burst."""
     monkeypatch.setattr("celeriac.transports.postgres.notifier.QueueNotifier.notify", lambda *_, **__: None)
 
-    def open_as(name, policy):
+    def open_as(name, policy, **plan):
         url = server_url
         if url.startswith("postgresql"):
             # Each URL has its own connections.
             url += f"?application_name={name}"
-        shop = Shop(tmp_path, policy, broker=url, results=url, coordination=url)
+        shop = Shop(tmp_path, policy, broker=url, results=url, coordination=url, **plan)
         stack.callback(shop.flow.context.close)
         stack.enter_context(shop.app)
         return shop
 
-    def open_(policy):
-        earlier = open_as("earlier", policy)
+    def open_(policy, **plan):
+        earlier = open_as("earlier", policy, **plan)
         earlier.a.delay()
         earlier.work()
-        return open_as("counted", policy)
+        return open_as("counted", policy, **plan)
 
     with ExitStack() as stack:
         yield open_
@@ -180,29 +189,14 @@ POLICIES = {
     "limit": Policy(concurrency=50),
     "ordered": Policy(concurrency=1, key="key", ordered=True),
     "unique": Policy(unique=Unique()),
+    "fair": Policy(key="key", limit="shared"),
+    "rate": Policy(rate="100000/s"),
 }
+LIMITS = {"shared": SharedLimit(concurrency=50, fair=True)}
 
 
-@pytest.mark.parametrize(
-    ("server_url", "policy", "first", "later", "run"),
-    [
-        ("postgres", "plain", 9, 1, 3),
-        ("postgres", "limit", 18, 2, 6),
-        ("postgres", "ordered", 19, 2, 6),
-        ("postgres", "unique", 20, 3, 8),
-        ("redis", "plain", 20, 1, 3),
-        ("redis", "limit", 30, 1, 5),
-        ("redis", "ordered", 33, 1, 5),
-        ("redis", "unique", 32, 3, 7),
-    ],
-    indirect=["server_url"],
-)
-def test_sending_and_running_keep_their_budgets(open_shop, trips, policy, first, later, run):
-    """The budget of a first send has room for a second reading of the clock, and for redis-py's handshakes."""
-    shop = open_shop(POLICIES[policy])
-    counts = {"first": trips.count(shop.a.delay)}
-    # The minimum leaves out the periodic check for pauses.
-    counts["later"] = min(trips.count(shop.a.delay, number) for number in range(8))
+def requests_between_tasks(shop, trips, count):
+    """Run the queued tasks. The shortest gap between two starts leaves out the periodic check for pauses."""
     started_at = []
 
     def note_start(**_):
@@ -210,9 +204,63 @@ def test_sending_and_running_keep_their_budgets(open_shop, trips, policy, first,
 
     task_prerun.connect(note_start)
     try:
-        assert len(shop.work()) == 9
+        shop.work()
     finally:
         task_prerun.disconnect(note_start)
-    counts["run"] = min(after - before for before, after in pairwise(started_at))
-    assert counts["first"] <= first, counts
-    assert (counts["later"], counts["run"]) == (later, run)
+    assert len(started_at) == count
+    return min((trips.requests[before:after] for before, after in pairwise(started_at)), key=len)
+
+
+@pytest.mark.parametrize(
+    ("server_url", "policy", "first", "later", "run", "link"),
+    [
+        ("postgres", "plain", 9, 1, 3, 3),
+        ("postgres", "limit", 18, 2, 5, 7),
+        ("postgres", "ordered", 19, 2, 6, 7),
+        ("postgres", "unique", 20, 3, 7, 10),
+        ("postgres", "fair", 18, 2, 7, 9),
+        ("postgres", "rate", 18, 1, 5, 6),
+        ("redis", "plain", 20, 1, 3, 4),
+        ("redis", "limit", 30, 1, 5, 6),
+        ("redis", "ordered", 33, 1, 5, 6),
+        ("redis", "unique", 32, 3, 7, 10),
+        ("redis", "fair", 30, 1, 7, 8),
+        ("redis", "rate", 30, 1, 4, 5),
+    ],
+    indirect=["server_url"],
+)
+def test_sending_and_running_keep_their_budgets(open_shop, trips, policy, first, later, run, link):
+    """The budget of a first send has room for a second reading of the clock, and for redis-py's handshakes."""
+    shop = open_shop(POLICIES[policy], limits=LIMITS if policy == "fair" else {})
+    assert trips.count(shop.a.delay) <= first
+    # The minimum leaves out the periodic check for pauses.
+    sending = min(trips.count(shop.a.delay, number) for number in range(8))
+    running = requests_between_tasks(shop, trips, 9)
+    chain(shop.a.si(number) for number in range(8)).delay()
+    linking = requests_between_tasks(shop, trips, 8)
+    assert (sending, len(running), len(linking)) == (later, run, link)
+    if policy != "rate":
+        assert not any(running), "a worker has kept a row locked during a round trip"
+
+
+@pytest.mark.parametrize("server_url", ["postgres"], indirect=True)
+def test_the_outbox_shares_its_round_trips_among_its_rows(open_shop, server_url, trips, monkeypatch):
+    monkeypatch.setattr(OutboxRelay, "wake", lambda *_, **__: None)
+    monkeypatch.setattr(OutboxRelay, "wake_when_transaction_ends", lambda *_: None)
+    # The tasks of a bounded queue pass through the outbox table.
+    shop = open_shop(POLICIES["limit"], queues={"default": Queue(max_length=1000)})
+    send = make_stored_message_sender(shop.app)
+
+    def relay(count):
+        with psycopg.connect(server_url) as connection, celeriac.outbox(connection):
+            for number in range(count):
+                shop.a.delay(number)
+        trips.requests.clear()
+        assert drain_outbox(outbox, send) == (count, False)
+        return len(trips.requests)
+
+    with closing(Outbox(shop.plan)) as outbox:
+        outbox.create_managed_table()
+        relay(1)
+        # The budget has room for the periodic checks for pauses and blocked tasks.
+        assert relay(40) <= 26

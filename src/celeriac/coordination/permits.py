@@ -486,7 +486,7 @@ class TransactionalPermitStore(PermitStore, Protocol):
     def release_and_publish(
         self, permits: Sequence[Permit], reserve_for: timedelta, publish: PublishInTransaction
     ) -> list[ParkedMessage]:
-        """Release permits and call `publish`, in one transaction. Return the released tasks that it has left."""
+        """Release permits, then call `publish` in the transaction that confirms the hand-offs. Return the others."""
 
 
 def summarize_parked_positions(places: Mapping[str, Sequence[int]], reached: int) -> list[ParkedGroupSummary]:

@@ -125,6 +125,7 @@ class PostgresConnection(psycopg.Connection[Any]):
     is_server_crowded = is_pooled = needs_begin = _is_awaiting_notifications = False
     local_settings = ""
     local_role: str | None = None
+    _local_statements: tuple[str, ...] = ()
     _escaper: TextEscaper | None = None
     _server: _ServerState
     _backend: str | None = None
@@ -178,9 +179,10 @@ class PostgresConnection(psycopg.Connection[Any]):
         self.is_pooled = self._server.is_pooled = pid != self.info.backend_pid
         if self.is_pooled:
             self.prepare_threshold = None
-            self.local_settings = "; ".join(
+            self._local_statements = tuple(
                 f"SET LOCAL {name} = {self._quote(value)}" for name, value in settings.items()
             )
+            self.local_settings = "; ".join(self._local_statements)
             self.local_role = role
             self.needs_begin = bool(role) or isolation != "read committed"
             return
@@ -194,6 +196,13 @@ class PostgresConnection(psycopg.Connection[Any]):
             for name, value in (_SESSION_SETTINGS | settings).items()
         )
         self.execute(f"SELECT {', '.join(calls)}".encode(), prepare=False)
+
+    def list_local_settings(self, schema: str | None) -> list[str]:
+        """Return the statements of `local_settings`, and the one that selects a schema behind a pooler."""
+        statements = list(self._local_statements)
+        if self.is_pooled and schema:
+            statements.append(f'SET LOCAL search_path = "{schema}"')
+        return statements
 
     def _quote(self, value: str) -> str:
         return sql.Literal(value).as_string(self)
@@ -368,7 +377,7 @@ class AutocommitConnection(PostgresConnection):
         self._send_statement(statement, values)
         return self.load_value(self._wait_for_result())
 
-    def run_pipeline(self, statements: Sequence[BoundStatement]) -> list[PGresult]:
+    def run_pipeline(self, statements: Sequence[BoundStatement], *, prepare: bool = True) -> list[PGresult]:
         """Run statements with one round trip, and return their results up to the first that has failed.
 
         After an exception or a failed statement, the caller must close the connection.
@@ -378,7 +387,7 @@ class AutocommitConnection(PostgresConnection):
         self.pgconn.enter_pipeline_mode()
         is_wanted: list[bool] = []
         for statement, values in statements:
-            if self._needs_preparing(statement):
+            if prepare and self._needs_preparing(statement):
                 self._statement_names[statement] = self._send_prepare(statement)
                 is_wanted.append(False)
             self._send_statement(statement, values)

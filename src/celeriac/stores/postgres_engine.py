@@ -129,8 +129,7 @@ def create_borrowing_engine(
     def apply_local_settings(connection: Connection) -> None:
         driver: Any = connection.connection.driver_connection
         settings = [
-            driver.local_settings,
-            driver.is_pooled and driver.schema and f'SET LOCAL search_path = "{driver.schema}"',
+            *driver.list_local_settings(driver.schema),
             not connection.get_execution_options().get("sets_lock_timeout") and _SET_LOCK_TIMEOUT,
         ]
         if any(settings) and not driver.autocommit:

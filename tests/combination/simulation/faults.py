@@ -358,10 +358,10 @@ def _intercept_postgres() -> None:
         query = f"{statement} {values[0]!r}" if "pg_notify" in statement else statement
         return run(session, query, lambda: fetch_value(session, statement, *values))
 
-    def pipeline_intercepted(session: AutocommitConnection, statements: Any) -> Any:
+    def pipeline_intercepted(session: AutocommitConnection, statements: Any, **options: Any) -> Any:
         def send() -> Any:
             if statements[-1][0] != "COMMIT":
-                return run_pipeline(session, statements)
+                return run_pipeline(session, statements, **options)
             return INJECTOR.hand_off(
                 "coordination", lambda: run_pipeline(session, statements), psycopg.OperationalError
             )

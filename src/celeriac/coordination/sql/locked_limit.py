@@ -87,9 +87,13 @@ class LockedLimit:
         self.add(sql.DELETE_PERMIT, ticket=permit.ticket, run=permit.run)
 
     def start_handoffs(self, *, expire: bool = False) -> ReadHandoffs:
-        """Repeat the overdue hand-offs, start one for each free permit, and schedule the next sweep."""
+        """Free the permits that have expired, and then do the same as `continue_handoffs`."""
         self._expire_leases()
         self.add(sql.DELETE_EXPIRED_RESERVATIONS, expire=expire)
+        return self.continue_handoffs()
+
+    def continue_handoffs(self) -> ReadHandoffs:
+        """Repeat the overdue hand-offs, start one for each free permit, and schedule the next sweep."""
         # This comes first, because it counts the overdue hand-offs to leave room for them.
         read_started = self.add(sql.START_HANDOFFS)
         read_overdue = self.add(sql.READ_OVERDUE_HANDOFFS)

@@ -33,6 +33,7 @@ from celeriac.coordination.sql.locked_limit import LockedLimit, ReadHandoffs, lo
 from celeriac.coordination.sql.permit_reader import SqlPermitReader
 from celeriac.coordination.sql.permit_rows import CHUNK, split_into_chunks
 from celeriac.coordination.sql.transaction import Reply, Transaction
+from celeriac.errors import BrokerError
 
 
 class SqlPermitStore(SqlPermitReader):
@@ -109,8 +110,8 @@ class SqlPermitStore(SqlPermitReader):
                 for (name, ticket, message), ttl in chunk:
                     statement = sql.CONFIRM_HANDOFF if ttl else sql.DELETE_HANDOFF
                     locked[name].add(statement, ticket=ticket, message=message, ttl_s=ttl.total_seconds())
-                read_handoffs = _start_handoffs(locked)
-            next_handoffs += read_handoffs()
+                readers = [limit.continue_handoffs() for limit in locked.values()]
+            next_handoffs += (handoff for read in readers for handoff in read())
         return next_handoffs
 
     def acquire(
@@ -126,28 +127,33 @@ class SqlPermitStore(SqlPermitReader):
         return [bool(reply()) for reply in replies]
 
     def release(self, *held: Permit, reserve_for: timedelta = timedelta()) -> list[ParkedMessage]:
-        with self._releasing(held, reserve_for) as (_, locked):
+        with self._locking(dict.fromkeys(permit.limit for permit in held)) as (_, locked):
+            for permit in held:
+                locked[permit.limit].release(permit, reserve_for)
             read_handoffs = _start_handoffs(locked)
         return read_handoffs()
 
     def release_and_publish(
         self, held: Sequence[Permit], reserve_for: timedelta, publish: PublishInTransaction
     ) -> list[ParkedMessage]:
-        left: list[ParkedMessage] = []
-        with self._releasing(held, reserve_for) as (transaction, locked):
-            started = [(limit, limit.start_handoffs()) for limit in locked.values()]
-            for limit, read_handoffs in started:
-                handoffs = read_handoffs()
-                published: Mapping[ParkedMessage, timedelta] = {}
-                # The confirmation of a full round starts the next one.
-                if 0 < len(handoffs) < MAX_HANDOFFS:
-                    published = publish(cast("SharedTransaction", transaction), handoffs)
+        handoffs = self.release(*held, reserve_for=reserve_for)
+        # The confirmation of a full round starts the next one.
+        if not 0 < len(handoffs) < MAX_HANDOFFS:
+            return handoffs
+        try:
+            with self._database.transaction() as transaction:
+                published = publish(cast("SharedTransaction", transaction), handoffs)
+                names = sorted({handoff.limit for handoff in published})
+                for name in names:
+                    transaction.add(sql.LOCK_IF_EXISTS, limit=name)
                 for handoff, ttl in published.items():
-                    limit.reserve(handoff.ticket, ttl)
-                if published:
-                    limit.add(sql.SWEEP_AT_NEXT_EXPIRY)
-                left += [handoff for handoff in handoffs if handoff not in published]
-        return left
+                    transaction.add(sql.CONFIRM_HANDOFF, **handoff._asdict(), ttl_s=ttl.total_seconds())
+                for name in names:
+                    transaction.add(sql.SWEEP_AT_NEXT_EXPIRY, limit=name)
+        except BrokerError:
+            # Nothing was stored. The caller publishes to each queue separately, and reports the one that refuses.
+            return handoffs
+        return [handoff for handoff in handoffs if handoff not in published]
 
     def cancel_reservation(self, limit: str, ticket: str, place: int | None) -> list[ParkedMessage]:
         with self._locking({limit: None}, refuses_late=True) as (_, locked):
@@ -180,15 +186,6 @@ class SqlPermitStore(SqlPermitReader):
                 for stored in chunk:
                     group, place = classify(stored)
                     locked[stored.limit].add(sql.SET_GROUP, ticket=stored.ticket, group=group, position=place)
-
-    @contextmanager
-    def _releasing(
-        self, held: Sequence[Permit], reserve_for: timedelta
-    ) -> Iterator[tuple[Transaction, dict[str, LockedLimit]]]:
-        with self._locking(dict.fromkeys(permit.limit for permit in held)) as (transaction, locked):
-            for permit in held:
-                locked[permit.limit].release(permit, reserve_for)
-            yield transaction, locked
 
     @contextmanager
     def _locking(

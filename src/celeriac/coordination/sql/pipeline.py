@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import count
+from typing import Any
 
 import psycopg
 from psycopg.errors import error_from_result
@@ -23,18 +24,20 @@ from celeriac.coordination.sql.stalls import mark_as_own
 from celeriac.coordination.sql.tables import WRITE_TIMEOUTS
 from celeriac.coordination.sql.transaction import Reply, late_request_error
 from celeriac.stores.postgres_connection import AutocommitConnection, BoundStatement, has_failed
-from celeriac.stores.postgres_engine import borrow_session
+from celeriac.stores.postgres_engine import SessionAndSchema, borrow_session
 from celeriac.stores.sampling import INDEX_SETTINGS
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 _PARAMETER = re.compile(r"(?<!:):(\w+)")
 _NOW = "current_setting('celeriac.now')::float8"
-_SET_NOW = "set_config('celeriac.now', date_part('epoch', clock_timestamp())::text, true)"
+_CLOCK = "date_part('epoch', clock_timestamp())"
+_SET_NOW = f"set_config('celeriac.now', {_CLOCK}::text, true)"
+_BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
 _LATE = "the request has arrived after its deadline"
 #: Plain SQL cannot raise an error, so this provokes one with an invalid number.
-_FAIL_IF_LATE = (
-    f"SELECT (CASE WHEN date_part('epoch', clock_timestamp()) > :give_up_at THEN '{_LATE}' END)::int"
-)
+_FAIL_IF_LATE = f"SELECT (CASE WHEN {_CLOCK} > $1 THEN '{_LATE}' END)::int"
+#: A socket accepts about this much at once. Beyond it, the client keeps waiting while its upload makes progress.
+_BUFFERED_BYTES = 64 * 1024
 #: The statements are prepared. With these settings, their plans depend neither on statistics nor on parameters.
 _PLANNER_SETTINGS = {**INDEX_SETTINGS, "plan_cache_mode": "force_generic_plan"}
 
@@ -45,17 +48,12 @@ class PipelinedTransaction:
     def __init__(self, session: AutocommitConnection, schema: str | None) -> None:
         self.may_have_committed = False
         self._session = session
-        self._unsent: list[BoundStatement] = [("BEGIN ISOLATION LEVEL READ COMMITTED", ())]
+        self._unsent: list[BoundStatement] = [(_BEGIN, ())]
         self._results: list[PGresult] = []
         self._translators: dict[int, Callable[[psycopg.Error], Exception]] = {}
         self._ending = "COMMIT"
-        settings = WRITE_TIMEOUTS | _PLANNER_SETTINGS
-        if session.local_role:
-            settings["role"] = session.local_role
-        if session.is_pooled and schema:
-            settings["search_path"] = f'"{schema}"'
-        calls = ", ".join(f"set_config('{name}', :{name}, true)" for name in settings)
-        self.add(f"SELECT {calls}, {_SET_NOW}", **settings)
+        settings = _pooler_settings(session, schema)
+        self.add(_apply_settings(*settings), **settings)
 
     def add(self, statement: str, **values: object) -> Reply:
         numbered, names = _number_parameters(statement)
@@ -80,10 +78,21 @@ class PipelinedTransaction:
     def roll_back(self) -> None:
         self._ending = "ROLLBACK"
 
-    def end(self) -> None:
-        """Send the remaining statements together with the commit or the rollback."""
+    def end(self, give_up_at: float | None) -> None:
+        """Send the remaining statements together with the commit or the rollback.
+
+        Args:
+            give_up_at: The server's time after which it refuses them. A long upload only has to start by then.
+        """
+        if give_up_at is not None:
+            check_at = _count_buffered(self._unsent)
+            self._unsent.insert(check_at, (mark_as_own(_FAIL_IF_LATE), [give_up_at]))
+            check_at += len(self._results)
         self.may_have_committed = self._ending == "COMMIT"
         self._result(self._append(self._ending, ()))
+        if give_up_at is not None:
+            # Replies find their results by index.
+            del self._results[check_at]
 
     def _append(self, statement: str, values: Sequence[object]) -> int:
         self._unsent.append((statement, values))
@@ -119,17 +128,41 @@ def open_pipeline(engine: Engine, server_time: float | None) -> Iterator[Pipelin
             stopped waiting.
     """
     started_at = time.monotonic()
+    with _borrowing(engine) as (session, schema):
+        transaction = PipelinedTransaction(session, schema)
+        yield transaction
+        give_up_at = None
+        if server_time is not None:
+            # The wait for the reply starts only now. Connecting has its own timeouts.
+            sent_at = server_time + time.monotonic() - started_at
+            give_up_at = sent_at + time_left_s(session.timeout_s + size_allowance_s())
+        transaction.end(give_up_at)
+
+
+def run_query(engine: Engine, statement: str, values: Mapping[str, object]) -> list[tuple[Any, ...]]:
+    """Return a query's rows with one round trip, even behind a pooler. Raise SQLAlchemy's exceptions."""
+    numbered, names = _number_parameters(statement, _CLOCK)
+    query = (numbered, [values[name] for name in names])
+    with _borrowing(engine) as (session, schema):
+        before: list[BoundStatement] = []
+        after: list[BoundStatement] = []
+        if session.is_pooled:
+            before.append((_BEGIN, ()))
+            before += ((setting, ()) for setting in session.list_local_settings(schema))
+            after.append(("COMMIT", ()))
+        # A cached plan could date from an empty table.
+        results = session.run_pipeline([*before, query, *after], prepare=False)
+        if has_failed(results[-1]):
+            raise error_from_result(results[-1])
+        return session.load_rows(results[len(before)])
+
+
+@contextmanager
+def _borrowing(engine: Engine) -> Iterator[SessionAndSchema]:
     try:
         with borrow_session(engine) as (session, schema):
-            transaction = PipelinedTransaction(session, schema)
             try:
-                yield transaction
-                if server_time is not None:
-                    # The wait for the reply starts only now. Connecting has its own timeouts.
-                    sent_at = server_time + time.monotonic() - started_at
-                    timeout_s = time_left_s(session.timeout_s + size_allowance_s())
-                    transaction.add(_FAIL_IF_LATE, give_up_at=sent_at + timeout_s)
-                transaction.end()
+                yield session, schema
             except Exception:
                 # A pooler would discard a server connection that is left in a transaction.
                 with suppress(psycopg.Error):
@@ -140,10 +173,38 @@ def open_pipeline(engine: Engine, server_time: float | None) -> Iterator[Pipelin
         raise DBAPIError.instance(None, None, error, psycopg.Error) from error
 
 
+def _count_buffered(statements: Sequence[BoundStatement]) -> int:
+    """Return how many statements precede a long upload, which is all of them if there is none."""
+    size = 0
+    for index, (_, values) in enumerate(statements):
+        size += sum(len(value) for value in values if isinstance(value, bytes))
+        if size > _BUFFERED_BYTES:
+            return index
+    return len(statements)
+
+
+def _pooler_settings(session: AutocommitConnection, schema: str | None) -> dict[str, str]:
+    settings = {}
+    if session.local_role:
+        settings["role"] = session.local_role
+    if session.is_pooled and schema:
+        settings["search_path"] = f'"{schema}"'
+    return settings
+
+
 @cache
-def _number_parameters(statement: str) -> tuple[str, list[str]]:
+def _apply_settings(*parameters: str) -> str:
+    """Return a transaction's first query. It applies the constant settings, and those that are its parameters."""
+    constants = WRITE_TIMEOUTS | _PLANNER_SETTINGS
+    calls = [f"set_config('{name}', '{value}', true)" for name, value in constants.items()]
+    calls += (f"set_config('{name}', :{name}, true)" for name in parameters)
+    return f"SELECT {', '.join(calls)}, {_SET_NOW}"
+
+
+@cache
+def _number_parameters(statement: str, now: str = _NOW) -> tuple[str, list[str]]:
     """Give each use of a parameter its own number, because the server infers one type for each number."""
-    statement = re.sub(r":now\b", _NOW, statement)
+    statement = re.sub(r":now\b", now, statement)
     numbers = count(1)
     numbered = _PARAMETER.sub(lambda _: f"${next(numbers)}", statement)
     return mark_as_own(numbered), _PARAMETER.findall(statement)

@@ -39,10 +39,10 @@ from celeriac.coordination.protocol import (
     Deadline,
     LeaseTerm,
     VersionedValue,
-    random_document_version,
 )
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.coordination.sql.access import DatabaseAccessors
+from celeriac.coordination.sql.documents import read_documents, write_documents
 from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.coordination.sql.rate_limit import (
     cancel_rate_reservations,
@@ -64,7 +64,7 @@ from celeriac.coordination.sql.tables import (
     leases,
     lines,
 )
-from celeriac.coordination.sql.transaction import Reply, SqliteTransaction, Transaction
+from celeriac.coordination.sql.transaction import SqliteTransaction, Transaction
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.stores.sql import (
     SLOW_TIMEOUT_S,
@@ -86,15 +86,6 @@ _POSTGRES_NOW = "date_part('epoch', statement_timestamp())"
 _BUCKETS = 10
 #: The SQLSTATEs of a missing privilege. Without USAGE on a schema, PostgreSQL reports its tables as undefined.
 _ACCESS_LOST = ("42501", "42P01")
-_CREATE_DOCUMENT = """
-INSERT INTO celeriac_documents (key, value, version, lapses_at) VALUES (:key, :value, :new_version, :now + :ttl_s)
-ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = excluded.version, lapses_at = excluded.lapses_at
-WHERE celeriac_documents.lapses_at <= :now RETURNING version
-"""
-_REPLACE_DOCUMENT = """
-UPDATE celeriac_documents SET value = :value, version = :new_version, lapses_at = :now + :ttl_s
-WHERE key = :key AND version = :version AND (lapses_at IS NULL OR lapses_at > :now) RETURNING version
-"""
 #: The row lock prevents a new holder from acquiring the lease until the fenced write commits.
 _LOCK_LEASE = """
 SELECT lapses_at FROM celeriac_leases WHERE name = :name AND holder = :holder AND number = :number FOR SHARE
@@ -225,10 +216,7 @@ class SqlCoordination:
             return connection.execute(deletion).rowcount == 1
 
     def load_document(self, key: str) -> VersionedValue | None:
-        query = select(documents.c.value, documents.c.version).where(documents.c.key == key)
-        with self._read_connection() as connection:
-            row = connection.execute(query.where(self._unexpired_document_condition())).first()
-        return None if row is None else VersionedValue(bytes(row[0]), int(row[1]))
+        return read_documents(self._query, [key])[0]
 
     def compare_and_swap(
         self,
@@ -241,13 +229,7 @@ class SqlCoordination:
         return self.compare_and_swap_many([ConditionalWrite(key, version, value)], ttl, under)[0]
 
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
-        query = select(documents.c.key, documents.c.value, documents.c.version)
-        with self._read_connection() as connection:
-            rows = connection.execute(
-                query.where(documents.c.key.in_(keys), self._unexpired_document_condition())
-            )
-            found = {key: VersionedValue(bytes(value), int(version)) for key, value, version in rows}
-        return [found.get(key) for key in keys]
+        return read_documents(self._query, keys)
 
     def document_keys(self, prefix: str) -> list[str]:
         query = select(documents.c.key).where(func.substr(documents.c.key, 1, func.length(prefix)) == prefix)
@@ -262,21 +244,12 @@ class SqlCoordination:
     ) -> list[int]:
         if not changes:
             return []
-        ttl_s = None if ttl is None else ttl.total_seconds()
-        # A claim that is created after its sender has given up would absorb calls that nobody runs.
-        creates = any(change.version == ABSENT for change in changes)
-        replies: dict[int, Reply] = {}
-        with self._transaction(refuses_late=creates) as transaction:
+        # The caller acts on a timeout. A claim that was stored afterwards would absorb calls that nobody runs.
+        with self._transaction(refuses_late=True) as transaction:
             if under is not None and not _holds_lease(transaction, under):
                 return [ABSENT] * len(changes)
-            # Transactions that lock their rows in the same order cannot deadlock.
-            for index, change in sorted(enumerate(changes), key=lambda item: item[1].key):
-                statement = _CREATE_DOCUMENT if change.version == ABSENT else _REPLACE_DOCUMENT
-                replies[index] = transaction.add(
-                    statement, **change._asdict(), new_version=random_document_version(), ttl_s=ttl_s
-                )
-        written = {index: version for index, reply in replies.items() for (version,) in reply()}
-        return [written.get(index, ABSENT) for index in range(len(changes))]
+            read_versions = write_documents(transaction, changes, ttl)
+        return read_versions()
 
     def add_to_counter(self, key: str, span: timedelta, amount: int = 1) -> int:
         width_s = span.total_seconds() / _BUCKETS
@@ -401,6 +374,18 @@ class SqlCoordination:
             server_time = self._estimate_server_time() if refuses_late else None
             with open_pipeline(self._engine, server_time) as transaction:
                 yield transaction
+
+    def _query(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
+        """Return the rows of a frequent query, which is written as for a `Transaction`."""
+        if self._is_sqlite:
+            with self._read_connection() as connection:
+                reader = SqliteTransaction(connection, self._read_database_time(connection))
+                return reader.add(statement, **values)()
+        from celeriac.coordination.sql.pipeline import run_query  # noqa: PLC0415 - needs psycopg
+
+        with self._translate_errors():
+            self._ensure_tables()
+            return run_query(self._engine, statement, values)
 
     def _estimate_server_time(self) -> float:
         if self.clock.is_stale:

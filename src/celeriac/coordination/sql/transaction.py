@@ -48,7 +48,7 @@ class Transaction(Protocol):
 
 
 class SqliteTransaction:
-    """A `Transaction` on a connection that has the file's write lock."""
+    """A `Transaction` on a connection that has the file's write lock, or only reads."""
 
     def __init__(self, connection: Connection, now: float) -> None:
         self._driver: Any = connection.connection.driver_connection

@@ -1,8 +1,8 @@
 """The route of limited tasks if the broker and the coordination store are one Redis or PostgreSQL database.
 
 The sender attaches a gate to its message, and the broker's send either reserves its permits and queues it, or parks
-it. The script or transaction that releases a permit queues the next task. Neither leaves anything for a process to
-finish.
+it. On Redis, the script that releases a permit queues the next task. On PostgreSQL, a second transaction queues that
+task and confirms its hand-off, so that the limit is not locked while the message travels.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from celeriac.coordination.permits import (
     TransactionalPermitStore,
     TransactionGate,
 )
-from celeriac.errors import BrokerError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
 from celeriac.message import TaskMessage
@@ -158,12 +157,8 @@ class _TransactionRoute(DirectRoute):
             return reservations
 
         queues: set[str] = set()
-        try:
-            # Reading the pauses during the transaction would need a second connection.
-            with self._context.steering.frozen():
-                handoffs = self._permits.release_and_publish(permits, reserve_for, publish)
-        except BrokerError:
-            # The permits must not stay held while a queue refuses its messages.
-            return self._permits.release(*permits, reserve_for=reserve_for)
+        # Reading the pauses during the transaction would need a second connection.
+        with self._context.steering.frozen():
+            handoffs = self._permits.release_and_publish(permits, reserve_for, publish)
         self._driver.notify_consumers(self._connection, queues)
         return handoffs

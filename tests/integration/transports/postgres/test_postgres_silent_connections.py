@@ -102,7 +102,7 @@ def test_blocked_store_ends_only_its_own_writer_that_has_frozen_in_a_pipeline(
     observer.execute("CREATE TABLE celeriac_outbox (number int)")
     may_continue = threading.Event()
     stalled = """
-        SELECT substring(query FROM 'celeriac_[a-z]+') FROM pg_stat_activity WHERE datname = current_database()
+        SELECT substring(query FROM 'celeriac.[a-z]+') FROM pg_stat_activity WHERE datname = current_database()
         AND state = 'active' AND wait_event = 'ClientRead' AND state_change < now() - interval '0.2s' ORDER BY 1"""
 
     def first_row_only():
@@ -135,7 +135,7 @@ def test_blocked_store_ends_only_its_own_writer_that_has_frozen_in_a_pipeline(
             application.cursor().executemany, "INSERT INTO celeriac_outbox VALUES (%s)", first_row_only()
         )
         eventually(
-            lambda: observer.execute(stalled).fetchall() == [("celeriac_documents",), ("celeriac_outbox",)]
+            lambda: observer.execute(stalled).fetchall() == [("celeriac coordination",), ("celeriac_outbox",)]
         )
 
         with pytest.raises(CoordinationUnavailable), deadline(0.3):
