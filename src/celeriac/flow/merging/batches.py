@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from itertools import groupby
 from typing import Any
 
 from celery.utils.saferepr import saferepr
@@ -101,9 +102,10 @@ class BatchCollector:
                     encode_stored_message(message),
                 )
                 transfer = ParkedTaskTransfer(limit, [ticket_of(call) for call in calls], handoff)
-                if self._context.permits.transfer_parked_tasks([transfer], batch.wait) == [True]:
-                    handoffs.append(handoff)
-                    self._store_batch_id_of_calls(message.calls or (), task_id)
+                if self._context.permits.transfer_parked_tasks([transfer], batch.wait) != [True]:
+                    break  # The remaining calls must follow that process's batch.
+                handoffs.append(handoff)
+                self._store_batch_id_of_calls(message.calls or (), task_id)
         return handoffs
 
     def _follows_unplaced_batch(self, first: ParkedMessage, own: Sequence[ParkedMessage]) -> bool:
@@ -135,13 +137,10 @@ class BatchCollector:
             for call, is_late in zip(calls, expired, strict=True)
             if is_late
         )
+        unexpired = [call for call, is_late in zip(calls, expired, strict=True) if not is_late]
+        keeps_order = self._context.policy_for_task(calls[0].name).concurrency == 1
         # Another serializer could change a call's argument, or fail to encode it.
-        by_content_type: dict[str, list[TaskMessage]] = {}
-        for call, is_late in zip(calls, expired, strict=True):
-            if not is_late:
-                content_type = call.seal.get("type") if isinstance(call.seal, dict) else call.content_type
-                by_content_type.setdefault(str(content_type), []).append(call)
-        for alike in by_content_type.values():
+        for alike in _group_by_content_type(unexpired, keeps_order=keeps_order):
             yield from self._merge_unexpired_calls(alike)
 
     def _merge_unexpired_calls(
@@ -212,6 +211,19 @@ class BatchCollector:
         if len(arguments) != 1:
             raise ValueError(f"it has {len(arguments)} arguments")
         return arguments[0]
+
+
+def _group_by_content_type(calls: Sequence[TaskMessage], *, keeps_order: bool) -> list[list[TaskMessage]]:
+    if keeps_order:
+        return [list(neighbours) for _, neighbours in groupby(calls, _content_type_of)]
+    groups: dict[str, list[TaskMessage]] = {}
+    for call in calls:
+        groups.setdefault(_content_type_of(call), []).append(call)
+    return list(groups.values())
+
+
+def _content_type_of(call: TaskMessage) -> str:
+    return str(call.seal.get("type") if isinstance(call.seal, dict) else call.content_type)
 
 
 def _mark_to_run_unbatched(call: TaskMessage) -> TaskMessage:
