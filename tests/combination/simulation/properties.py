@@ -148,9 +148,11 @@ def check_finished(history: History, seen: Observation) -> list[str]:
     for call in history.calls:
         if call.status != "accepted":
             continue
-        state, result = final_state(history, seen, call), seen.states[call.id]
+        state = final_state(history, seen, call)
+        result = seen.states[call.id]
+        letter = _dead_letter_reason(history, seen, call)
+        is_dead = state == "dead" or letter is not None
         if state is None:
-            letter = _dead_letter_reason(history, seen, call)
             violations.append(
                 f"unfinished: {call} was accepted. Its result is {result}, its dead letter {letter}."
             )
@@ -158,7 +160,7 @@ def check_finished(history: History, seen: Observation) -> list[str]:
             continue
         elif call.is_dropped:
             continue  # only the caller's own result object says IGNORED
-        elif state == "dead" and "results outage" in history.faults and "remove task" in history.actions:
+        elif is_dead and "results outage" in history.faults and "remove task" in history.actions:
             continue  # a worker does not wait for the result store before it dead-letters an unknown task
         elif result not in _FINAL_RESULTS:
             violations.append(f"result: {call} has finished as {state}, but its result is {result}.")
