@@ -57,10 +57,7 @@ class SqlPermitStore(SqlPermitReader):
     def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
         for chunk in split_into_chunks(reservations):
             with self._database.transaction(survives_power_loss=False) as transaction:
-                # Only a transaction that changes several rows can deadlock with one that has locked their limit.
-                if len(chunk) > 1:
-                    for name in sorted({item.limit for item in chunk}):
-                        transaction.add(sql.LOCK_IF_EXISTS, limit=name)
+                _lock_if_several(transaction, [item.limit for item in chunk])
                 for name, ticket in chunk:
                     transaction.add(
                         sql.CONFIRM_RESERVATION, limit=name, ticket=ticket, ttl_s=ttl.total_seconds()
@@ -143,13 +140,10 @@ class SqlPermitStore(SqlPermitReader):
         try:
             with self._database.transaction() as transaction:
                 published = publish(cast("SharedTransaction", transaction), handoffs)
-                names = sorted({handoff.limit for handoff in published})
-                for name in names:
-                    transaction.add(sql.LOCK_IF_EXISTS, limit=name)
+                # A lock would last until the commit has reached the disk.
+                _lock_if_several(transaction, [handoff.limit for handoff in published])
                 for handoff, ttl in published.items():
                     transaction.add(sql.CONFIRM_HANDOFF, **handoff._asdict(), ttl_s=ttl.total_seconds())
-                for name in names:
-                    transaction.add(sql.SWEEP_AT_NEXT_EXPIRY, limit=name)
         except BrokerError:
             # Nothing was stored. The caller publishes to each queue separately, and reports the one that refuses.
             return handoffs
@@ -205,6 +199,13 @@ class SqlPermitStore(SqlPermitReader):
             yield transaction, locked
             for limit in locked.values():
                 limit.add(sql.DELETE_IF_UNUSED)
+
+
+def _lock_if_several(transaction: Transaction, limits: Sequence[str]) -> None:
+    """Lock the limits of the rows to confirm. Changing one row cannot deadlock, and a confirmation frees no permit."""
+    if len(limits) > 1:
+        for name in sorted(set(limits)):
+            transaction.add(sql.LOCK_IF_EXISTS, limit=name)
 
 
 def _capacities(requests: Iterable[ConcurrencyPermitRequest]) -> dict[str, int]:
