@@ -14,7 +14,7 @@ from benchmarks.latency import LIMIT, ROUND_TRIP_S, SLOTS
 from benchmarks.latency_proxy import adding_latency
 from benchmarks.processes import running_processes
 
-TASKS = 1200
+TASKS = 600
 #: The share of the backlog at each end that is not timed, because slots are starting or running out of tasks.
 _UNTIMED_SHARE = 0.15
 _APPS = "benchmarks.latency"
