@@ -162,10 +162,10 @@ def install() -> None:
 def prepare(scenario: Scenario) -> None:
     """Apply what a plan cannot express to this interpreter, before the first simulated process starts."""
     os.environ["SIMULATION_KEYS"] = new_key()
-    if scenario.old_workers == scenario.workers:
-        os.environ["CELERIAC_RENDERED"] = (
-            "1"  # Only a rendered deployment waits for a task that no worker has.
-        )
+    starts_with_old_worker = scenario.old_workers > 0 and scenario.has("late workers")
+    if scenario.old_workers == scenario.workers or starts_with_old_worker:
+        # Only a rendered deployment waits for a task that no running worker has.
+        os.environ["CELERIAC_RENDERED"] = "1"
     if scenario.has("late release"):
         _release_permits_after_runs()
     if scenario.has("opaque broker"):
