@@ -136,9 +136,7 @@ class TaskRunLimitEnforcer:
             # A run that the breaker refuses must not count against a rate.
             with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
                 key = self._rules.pausable_key(policy, message.name, message.key or "")
-                if key is not None:
-                    self._raise_if_limit_is_paused(run, key)
-                self._apply_rate_limits(run)
+                self._apply_rate_limits(run, key)
                 if is_unique:
                     self._unique.raise_if_superseded(message, starts=True)
                 outer = LIMITED_RUN.get()
@@ -241,12 +239,13 @@ class TaskRunLimitEnforcer:
         explanation = f"its key's share of the limit {whole.family} is reached"
         raise _must_queue_error(share, explanation, _SHARE_WAIT)
 
-    def _apply_rate_limits(self, run: _RunAttempt) -> None:
+    def _apply_rate_limits(self, run: _RunAttempt, key: PausedKey | None) -> None:
         policy = run.policy
         message = run.message
         shared = self._rules.shared_rate_limit(policy)
-        if policy.limit is not None and not isinstance(shared, SharedLedger):
-            self._raise_if_limit_is_paused(run, policy.limit)
+        # A ledger applies its own pause.
+        limit = None if isinstance(shared, SharedLedger) else policy.limit
+        self._raise_if_limit_is_paused(run, key, limit)
         if own := self._rules.task_rate_limit(policy, message.name, message.key or ""):
             self._pass_rate(run, own)
         if shared:
@@ -260,10 +259,10 @@ class TaskRunLimitEnforcer:
         if run.charges:
             self._leave_lines(run, [charge.ledger.name for charge in run.charges])
 
-    def _raise_if_limit_is_paused(self, run: _RunAttempt, subject: str | PausedKey) -> None:
+    def _raise_if_limit_is_paused(self, run: _RunAttempt, key: PausedKey | None, limit: str | None) -> None:
         # A pause is a courtesy to the service. The limit's permits and rate decide what happens in an outage.
         with suppress(CoordinationError):
-            if wait := self._pauses.remaining(subject):
+            for subject, wait in self._pauses.find_paused(key, limit).items():
                 run.keeps_shared_turns = isinstance(subject, str)
                 raise paused_error(subject, wait)
 

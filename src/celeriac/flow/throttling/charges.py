@@ -22,7 +22,7 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import Blocked
 from celeriac.flow.throttling.costs import require_within_rate, whole_cost
-from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger
+from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger, decode_ledger
 from celeriac.flow.throttling.rates import deferral_error, outage_error
 from celeriac.units import format_duration, parse_duration
 
@@ -109,16 +109,29 @@ class LimitPauses:
 
     def remaining(self, subject: str | PausedKey) -> timedelta:
         """Return how much longer a limit or a key is paused."""
+        return self.find_paused(subject).get(subject, timedelta())
+
+    def find_paused(self, *subjects: str | PausedKey | None) -> dict[str | PausedKey, timedelta]:
+        """Return those of the limits and keys that are paused, and for how much longer, with at most one request."""
         asked_at = time.monotonic()
-        shared = self._ledger(subject)
-        if asked_at - self._unpaused_at.get(shared.name, -math.inf) > _PAUSE_FRESH_S:
-            ledger = shared.read()
+        names = {subject: self._ledger(subject).name for subject in subjects if subject is not None}
+        stale = {
+            subject: name
+            for subject, name in names.items()
+            if asked_at - self._unpaused_at.get(name, -math.inf) > _PAUSE_FRESH_S
+        }
+        if not stale:
+            return {}
+        paused = {}
+        documents = self._context.store.load_documents(list(stale.values()))
+        for (subject, name), found in zip(stale.items(), documents, strict=True):
+            ledger = Ledger() if found is None else decode_ledger(found.value)
             until = ledger.paused_until if isinstance(subject, str) else ledger.paused_keys.get(subject.key)
             if until and (left_s := until - self._context.clock.now()) > 0:
-                return timedelta(seconds=left_s)
-            if not ledger.paused_keys:
-                self._unpaused_at[shared.name] = asked_at
-        return timedelta()
+                paused[subject] = timedelta(seconds=left_s)
+            elif not ledger.paused_keys:
+                self._unpaused_at[name] = asked_at
+        return paused
 
     def extend(self, subject: str | PausedKey, duration: timedelta) -> None:
         """Pause a limit or a key, unless it is already paused for longer."""
@@ -190,9 +203,8 @@ class LimitedRun:
             return refusal
 
     def _find_pause(self) -> NotNow | None:
-        for subject in (self.limit, self.key):
-            if subject is not None and (wait := self.pauses.remaining(subject)):
-                return paused_error(subject, wait)
+        for subject, wait in self.pauses.find_paused(self.limit, self.key).items():
+            return paused_error(subject, wait)
         return None
 
     @staticmethod

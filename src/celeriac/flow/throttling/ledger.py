@@ -181,7 +181,12 @@ class SharedLedger:
     def _load(self) -> tuple[Ledger, int]:
         if (found := self._store.load_document(self.name)) is None:
             return Ledger(), ABSENT
-        return msgspec.msgpack.decode(found.value, type=Ledger), found.version
+        return decode_ledger(found.value), found.version
+
+
+def decode_ledger(stored: bytes) -> Ledger:
+    """Return the ledger that a document contains."""
+    return msgspec.msgpack.decode(stored, type=Ledger)
 
 
 def describe_rates(rates: Mapping[str, str]) -> str:
