@@ -47,7 +47,9 @@ _NEVER_MERGED = ("beat", *CHOSEN_IDS, *CANVASES, *SCHEDULES)
 def final_state(history: History, seen: Observation, call: Call) -> str | None:
     """Return the state in which a call has legitimately finished, or None."""
     result = seen.states.get(call.id or "")
-    is_revoked = result == "REVOKED" or history.scenario.has("ignore_result")
+    # The result of a reused id may be that of another call.
+    is_overwritten = result in _FINAL_RESULTS and _has_reused_id(history, call)
+    is_revoked = result == "REVOKED" or is_overwritten or history.scenario.has("ignore_result")
     if call.has_succeeded:
         return "succeeded"
     if any(run.outcome == "running" for run in call.runs):
@@ -68,6 +70,11 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     if any(final_state(history, seen, other) for other in _substitutes(history, call)):
         return "merged"
     return None
+
+
+def _has_reused_id(history: History, call: Call) -> bool:
+    namesakes = history.calls_with_id(call.id)
+    return len(namesakes) > 1 and any(other.send.form in REUSES for other in namesakes)
 
 
 def _dead_letter_reason(history: History, seen: Observation, call: Call) -> str | None:
@@ -181,9 +188,8 @@ def _check_own_result(history: History, seen: Observation, call: Call) -> Iterat
     result = seen.states[call.id]
     if result == "SUCCESS":
         owners = [call, *_substitutes(history, call)]
-        namesakes = history.calls_with_id(call.id)
-        if any(other.send.form in REUSES for other in namesakes):
-            owners += namesakes  # The first SUCCESS of an id stays.
+        if _has_reused_id(history, call):
+            owners += history.calls_with_id(call.id)  # The first SUCCESS of an id stays.
         value = seen.values[call.id]
         if not any(owner.has_succeeded and owner.number in value for owner in owners):
             yield f"result: {call} has the value {value}, which it has not returned."
