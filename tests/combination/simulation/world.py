@@ -451,6 +451,8 @@ class World:
         return False
 
     def _run_beat(self, call: Call) -> None:
+        if call.send.form == "staged schedule":
+            self._start_first_workers()  # If the sender dies, only a worker relays the change.
         name, is_stored = f"call-{call.number}.", call.send.form in SCHEDULES[:2]
         duration_s = FINISH_WITHIN_S / 2 if is_stored else 4.0
         task_id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
