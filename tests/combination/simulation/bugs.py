@@ -161,6 +161,7 @@ BUGS = {
     "two-limits": Bug(
         {
             f"{_DISPATCHER}.cancel_later_reservations": lambda *_: [],
+            "celeriac.flow.blocked.sweeper:BlockedTaskSweeper._break_deadlock": lambda *_: [],
             f"{_DISPATCHER}.reserve_permits_and_route": _park_returning_tasks_unasked,
             "celeriac.flow.rules:kept_while_waiting": _keep_only_limits_of_one,
             "celeriac.flow.execution:kept_while_waiting": _keep_only_limits_of_one,
