@@ -101,8 +101,15 @@ class CallPlacer:
             return False
         if message.key is None:
             return not stubs.has_stored_body(message.headers)
-        # A broker that applies limits itself does not name the reservation in the message.
-        return bool(message.due_at) or not get_flow_control(self._app).dispatcher.has_direct_route
+        return not self._has_joined_line(task, message)
+
+    def _has_joined_line(self, task: Any, message: TaskMessage) -> bool:
+        """Return whether its sender has put a call in line, although the message names no reservation."""
+        # Release e689fc88 names no ticket either.
+        if message.place is not None and message.ticket is None and not policy_of(task).ordered:
+            return True
+        # A broker that applies limits itself does not change the message.
+        return not message.due_at and get_flow_control(self._app).dispatcher.has_direct_route
 
     def _keyed_copy(self, task: Any, received: Any) -> TaskMessage:
         headers = remove_delivery_history_headers(received.headers)
