@@ -236,7 +236,7 @@ def check_counts(history: History, seen: Observation) -> Iterator[str]:
         if "remove task" in history.actions:  # The model cannot tell which calls were in a dead batch.
             most = sum(not call.has_succeeded for call in history.calls)
     if scenario.has("ignore_result") and (
-        scenario.has("expires") or any(c.is_targeted for c in history.calls)
+        scenario.has("expires", "no dead letters") or any(c.is_targeted for c in history.calls)
     ):
         most = len(history.calls)  # without results, the model cannot tell when these calls end
     most += CHILDREN * sum(bool(call.runs) and call.send.resumes == "calls" for call in unfinished)

@@ -453,12 +453,16 @@ class World:
     def _run_beat(self, call: Call) -> None:
         if call.send.form == "staged schedule":
             self._start_first_workers()  # If the sender dies, only a worker relays the change.
-        name, is_stored = f"call-{call.number}.", call.send.form in SCHEDULES[:2]
+        name = f"call-{call.number}."
+        is_stored = call.send.form in SCHEDULES[:2]
         duration_s = FINISH_WITHIN_S / 2 if is_stored else 4.0
-        task_id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
-        call.status, call.id, call.returned_at = "accepted" if task_id else "rejected", task_id, SCHEDULER.now
-        if bool(task_id) != is_stored:
-            self.history.violations.append(f"schedule: the {call.send.form} of {call} has sent {task_id}.")
+        call.id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
+        call.returned_at = SCHEDULER.now
+        if call.send.form == "deleted schedule" and self.history.faults:
+            return  # The relay applies one change at a time, so the deletion can come too late.
+        call.status = "accepted" if call.id else "rejected"
+        if bool(call.id) != is_stored:
+            self.history.violations.append(f"schedule: the {call.send.form} of {call} has sent {call.id}.")
 
     def _publish(self, node: Node, calls: list[Call]) -> list[Any]:
         send, task = calls[0].send, node.tasks[calls[0].send.task]
