@@ -7,6 +7,7 @@ import time
 from collections.abc import Mapping
 from contextlib import closing
 from datetime import UTC, datetime
+from random import uniform
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -34,7 +35,7 @@ _REPLY_TIMEOUT_S = 1.0
 #: How long a survey counts if it has found the task, and if it has not. A survey blocks the slot that makes it.
 _FOUND_FOR_S = 15.0
 _NOT_FOUND_FOR_S = 2.0
-#: A call is postponed by a tenth of the time that it has waited, within these bounds.
+#: A call is postponed by up to a tenth of the time that it has waited, within these bounds.
 _SHORTEST_DELAY_S = 2.0
 _LONGEST_DELAY_S = 15.0
 
@@ -78,6 +79,8 @@ class Postponer:
         if why is None:
             return False
         delay_s = min(max((now - since) / 10, _SHORTEST_DELAY_S), _LONGEST_DELAY_S)
+        # Two workers that always made their surveys at the same moment could never reply to each other.
+        delay_s = uniform(_SHORTEST_DELAY_S, delay_s)  # noqa: S311 - jitter
         message.unknown_since = since
         message.blocked = _REASON
         fields = {"task": message.name[:200], "task_id": message.id[:80]}
