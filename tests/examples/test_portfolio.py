@@ -103,7 +103,7 @@ class Portfolio(Example):
         self.target("superuser", within=300, ARGS="--no-input")  # The first target installs the project.
         self.up = self.start_make("up")
         self.start_make("site", ARGS=f"--noreload {self.url.removeprefix('http://')}")
-        self.up.wait_for_log("ready:", within=WITHIN_S)
+        self.up.wait_for_log("ready:", within=300)  # Over ten processes load Django.
         eventually(lambda: get(f"{self.url}/contact/")[0] == 200, within=WITHIN_S)
 
     def message(self, name: str) -> None:
