@@ -114,11 +114,13 @@ class Publisher(ValidatingProducer):
         # A `SharedPublisher` sends for other tasks, and its callers repeat a failed send themselves.
         self._continues_tasks = isinstance(fallback, SpoolOrRaiseFallback)
         self._detour = cache(partial(driver_of(client).create_detour, app))
-        # A write to a local file never has an unknown outcome.
-        self._can_be_in_doubt = connection_capabilities(client).has_server
         broker = connection_capabilities(client)
-        # A fallback broker does not know what the preferred one has stored. kombu's transports get Celery's messages.
-        self._may_store_twice = broker.settles_for_slots and (bool(client.alt) or not broker.stores_once)
+        # A failed write to a local file is reported as not sent.
+        self._can_be_in_doubt = broker.has_server
+        # Only a server recognizes a repeated send, and a fallback broker does not know what the preferred one has.
+        recognizes_repeats = broker.stores_once and broker.has_server and not client.alt
+        # kombu's transports get Celery's messages.
+        self._may_store_twice = broker.settles_for_slots and not recognizes_repeats
         self._retryable_errors: tuple[type[Exception], ...] = (
             OperationalError,
             *client.recoverable_connection_errors,
