@@ -21,6 +21,7 @@ class Call:
         is_dropped: Whether its sender was told that it was dropped as a duplicate.
         is_targeted: Whether an operator tried to cancel or purge it.
         stored: The steps that are known to be stored, each with its task id and page.
+        repeated_steps: The names of the stored steps that have run again.
         items: The items of its loop that have run.
         step_keys: The values of `step_key` that it has seen, by task id and page.
         repeats: The earlier call whose id and arguments it has.
@@ -41,6 +42,7 @@ class Call:
     is_replayed: bool = False
     runs: list[Run] = field(default_factory=list)
     stored: set[tuple[str, str, int]] = field(default_factory=set)
+    repeated_steps: list[str] = field(default_factory=list)
     items: list[int] = field(default_factory=list)
     step_keys: dict[tuple[str, int], set[str]] = field(default_factory=dict)
     repeats: Call | None = None

@@ -278,6 +278,7 @@ def check_runs(history: History) -> Iterator[str]:
         _check_ordered_keys,
         _check_newest_wins,
         _check_items,
+        _check_stored_steps,
         _check_step_keys,
         _check_discards,
         _check_progress,
@@ -598,14 +599,25 @@ def _check_items(history: History) -> Iterator[str]:
             yield f"item: {call} has repeated items without a fault: {call.items}."
 
 
+def _may_be_two_calls(history: History, call: Call) -> bool:
+    """Stock Celery publishes again after a lost reply, and nothing shows that the two messages are one call."""
+    return call.send.client == "stock" and was_sent_during_fault(history, call)
+
+
+def _check_stored_steps(history: History) -> Iterator[str]:
+    """A step whose value is stored does not run again."""
+    for call in history.calls:
+        if not _may_be_two_calls(history, call):
+            for name in call.repeated_steps:
+                yield f"step: {call} ran its stored step {name} again."
+
+
 def _check_step_keys(history: History) -> Iterator[str]:
     """A call has one `step_key` in all its runs, and shares it with no other call, nor with its own replacement."""
     owners: dict[str, Call] = {}
     for call in history.calls:
-        # Stock Celery publishes again after a lost reply, and nothing shows that the two messages are one call.
-        may_be_two_calls = call.send.client == "stock" and was_sent_during_fault(history, call)
         for keys in call.step_keys.values():
-            if len(keys) > 1 and not may_be_two_calls:
+            if len(keys) > 1 and not _may_be_two_calls(history, call):
                 yield f"step key: {call} has had {len(keys)} keys for one step."
             for key in keys:
                 if key in owners:

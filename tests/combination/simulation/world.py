@@ -309,17 +309,25 @@ class World:
     def _run_steps(self, run: Run, argument: dict[str, Any]) -> None:
         page = argument.get("page", 0)
         call, duration_s = run.calls[0], max(call.send.duration_s for call in run.calls)
+        stored_at_start = set(call.stored)
 
         def step(name: str) -> None:
+            identity = (name, run.task_id, page)
+            overtaken: list[str] = []
+
             def work() -> str | None:
-                if (name, run.task_id, page) in call.stored:
-                    self.history.violations.append(f"step: {run} ran its stored step {name} again.")
+                if identity in stored_at_start:
+                    call.repeated_steps.append(name)
+                elif identity in call.stored:
+                    overtaken.append(name)
                 call.step_keys.setdefault((run.task_id, page), set()).add(celeriac.step_key("charge"))
                 return argument.get("padding")
 
             if celeriac.step(name, work) != argument.get("padding"):
                 self.history.violations.append(f"altered: {run} received another value from step {name}.")
-            call.stored.add((name, run.task_id, page))
+            # A run learns at its next checkpoint that a copy has taken over. It must not get past that checkpoint.
+            call.repeated_steps += overtaken
+            call.stored.add(identity)
 
         def handle(item: int) -> None:
             time.sleep(duration_s / properties.ITEMS)
