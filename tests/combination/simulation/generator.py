@@ -2,7 +2,7 @@
 
 Every choice is a separate random draw, so any two choices meet sooner or later. Half of the scenarios are broad: they
 have many features, and at most two faults. The others are dense: a few similar calls meet several faults, which finds
-the bugs that need one fault during the recovery from another.
+the bugs that need one fault during the recovery from another. In both kinds, the senders may be unreliable as well.
 """
 
 from __future__ import annotations
@@ -98,7 +98,20 @@ class _Generator:
         steps = self._draw_dense_steps() if self._is_dense else self._draw_broad_steps()
         if self._base.has("spool"):
             self._insert(steps, self._draw_fault("broker outage"))
+        if self._chance(0.25):
+            steps = self._disturb_sends(steps)
         return replace(self._base, steps=tuple(steps))
+
+    def _disturb_sends(self, steps: Sequence[Step]) -> list[Step]:
+        """Add faults to some sends. A send has few hand-offs, so the other faults rarely strike one."""
+        rng = self._rng
+        kind = rng.choice(("lost reply", "lost reply", *HAND_OFF_FAULTS))
+        disturbed: list[Step] = []
+        for step in steps:
+            if isinstance(step, Send) and self._chance(0.4):
+                disturbed.append(Fault(kind, "sender", skip=rng.choice((0, 0, 1, 2)), duration_s=0.3))
+            disturbed.append(step)
+        return disturbed
 
     def _chance(self, probability: float) -> bool:
         return self._rng.random() < probability
