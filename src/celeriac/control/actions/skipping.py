@@ -111,6 +111,7 @@ def _require_unshared_id(context: FlowContext, task_id: str, turns: dict[str, Pe
             raise FlowError(
                 "FLOW-082",
                 f"another waiting call has the id {task_id}, and would be revoked too. Nothing was skipped.",
+                at=f"task {task_id}",
                 fix=f"wait for the first call, or cancel them all: celeriac cancel {shell_quote(task_id)}",
             )
 
