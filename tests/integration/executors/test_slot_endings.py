@@ -123,6 +123,7 @@ class Comparison:
         self.shop, self.app, self.break_server = shop, app, break_server
         self.workers = {}
         self.held_results = 0
+        self.run_count = 0
 
     def start_workers(self):
         self.workers = {name: self.shop.start_celeriac("worker", name) for name in EXECUTORS}
@@ -151,7 +152,8 @@ class Comparison:
         """Return the number of repeats and the outcomes, for each executor."""
         if not self.workers:
             self.start_workers()
-        runs = {executor: f"{executor}-{ending}-{fault}" for executor in EXECUTORS}
+        self.run_count += 1
+        runs = {executor: f"{executor}-{ending}-{fault}-{self.run_count}" for executor in EXECUTORS}
         with self.shop.write("gate", "").open() as gate:
             fcntl.flock(gate, fcntl.LOCK_EX)
             chains = {executor: self.send(executor, run, ending) for executor, run in runs.items()}
@@ -235,7 +237,7 @@ def compare(request, project, tmp_path):
         breaks.spares_broker = broken == "results"
         comparison = Comparison(shop, app, breaks)
 
-        def compare_cells(cells):
+        def find_worse_cells(cells):
             worse = {}
             for ending, fault in cells:
                 found = comparison.run(ending, fault)
@@ -243,8 +245,15 @@ def compare(request, project, tmp_path):
                 (repeats, outcomes), (allowed, expected) = found["processes"], found["prefork"]
                 if repeats > allowed or outcomes != expected:
                     worse[ending, fault] = found
-            assert not worse
-            assert comparison.held_results
+            return worse
+
+        def compare_cells(cells):
+            # On a busy machine, the tasks can be too slow for a slot to hold any result.
+            for _ in range(5):
+                assert not find_worse_cells(cells)
+                if comparison.held_results:
+                    return
+            pytest.fail("No slot held a result when it ended.")
 
         yield compare_cells
 
