@@ -32,7 +32,7 @@ def assign_own_ticket(message: TaskMessage, unique: str) -> None:
 
 def has_foreign_ticket(message: TaskMessage) -> bool:
     """Return whether the flow-control headers of a message were copied from another task."""
-    if message.ticket in (None, ticket_of(message)):
+    if message.ticket is None or message.ticket == ticket_of(message):
         return False
     # Release e689fc88 copies the headers of the first call to its batch.
     return not (message.ticket in (message.calls or ()) and (message.retries or message.blocked))

@@ -105,6 +105,8 @@ def _inherit(call: Call) -> None:
 
 def _remove_copied_identity(call: Call) -> None:
     message = call.message
+    if not message.headers:
+        return
     message.remove_call_headers()
     if parent := call.task.app.current_worker_task:
         received = received_message(parent.request)
@@ -142,9 +144,10 @@ def _update_key(call: Call, message: TaskMessage) -> None:
         return
     args, kwargs, _ = message.body
     message.key = key_from_task_arguments(call.task, args, kwargs) or message.key
+    if not message.is_awaiting_claim:
+        return
     # An argument that a base class adds for its own use, such as a trace id, does not tell calls apart.
-    is_for_task = call.policy.key is not None or declares_all(call.task, kwargs)
-    if message.is_awaiting_claim and is_for_task:
+    if call.policy.key is not None or declares_all(call.task, kwargs):
         message.identity = deduplication_key(call.task, args, kwargs, message.key or "")
 
 
