@@ -84,6 +84,17 @@ def test_overload_exceeds_no_window_and_starves_no_expensive_call(seed):
     assert starts[-1][0] - 1000 < 2 * 60 * sum(costs) / 1000
 
 
+def test_calls_with_the_same_place_do_not_wait_for_each_other():
+    ledger = Ledger()
+    rates = {"tokens": parse_rate("10/s")}
+    waiting = [Applicant(ticket, 1, {"tokens": 8}) for ticket in "cba"]
+    for now in (1000, 1002, 1004):
+        ledger.expire(now)
+        still_waiting = [task for task in waiting if ledger.request(rates, task, now, math.inf)]
+        assert len(still_waiting) == len(waiting) - 1
+        waiting = still_waiting
+
+
 def test_concurrent_charges_do_not_exceed_the_rate(coordination):
     ledger = SharedLedger(coordination, "model", {"tokens": "100/h"})
     charges = [Charge(ledger, Applicant(str(number), 1, {"tokens": 9})) for number in range(24)]

@@ -42,6 +42,11 @@ class Applicant(msgspec.Struct, array_like=True):
     costs: dict[str, int]
     due_at: float = 0.0
 
+    @property
+    def rank(self) -> tuple[int, str]:
+        """Its order in every ledger. Two tasks can have one place, and must not wait for each other."""
+        return self.place, self.ticket
+
 
 class Ledger(msgspec.Struct):
     """The stored state. Times are epoch seconds on the store's clock.
@@ -64,7 +69,7 @@ class Ledger(msgspec.Struct):
         it must wait for longer than `patience_s`.
         """
         self.withdraw(task.ticket)
-        line = [other for other in self.waiting if other.place <= task.place] + [task]
+        line = [other for other in self.waiting if other.rank < task.rank] + [task]
         wait_s = max(self.paused_until - now, 0.0)
         for name, rate in rates.items():
             needed = sum(other.costs.get(name, 1) for other in line)
@@ -96,7 +101,7 @@ class Ledger(msgspec.Struct):
     def keep_room(self, task: Applicant, due_at: float) -> None:
         """Keep younger tasks from using what a task will need when it returns."""
         self.waiting.append(msgspec.structs.replace(task, due_at=due_at))
-        self.waiting = sorted(self.waiting, key=lambda other: other.place)[: 2 * LINE_LENGTH]
+        self.waiting = sorted(self.waiting, key=lambda other: other.rank)[: 2 * LINE_LENGTH]
 
     def withdraw(self, ticket: str) -> None:
         """Stop keeping room for a task."""
