@@ -60,6 +60,13 @@ def store_finished_tasks():
     expected["schedules"] = {"leap-day": fields}
 
 
+def store_discarded_call():
+    task_id = finish(tasks.ordered.delay("reopened", None))
+    wait_until(lambda: operator.dead_letters(task_id=task_id))
+    (letter,) = operator.dead_letters(task_id=task_id)
+    operator.discard(letter.id)
+
+
 def store_started_tasks():
     parts = [tasks.plain.s("part", 0), tasks.plain.s("part", 1).set(queue="unread")]
     expect(chord(parts)(tasks.count.s("second chord")), "second chord", 2)
@@ -97,7 +104,8 @@ def store_limited_tasks():
         for task in (tasks.serial, tasks.fair, tasks.limited, tasks.metered):
             send(task, "ann", number + 1)
             send(task, "ben", number + 1)
-    expected["in order"] += ["serial ann", "serial ben", "fair ann"]
+        send(tasks.ordered, "reopened", number)
+    expected["in order"] += ["serial ann", "serial ben", "fair ann", "ordered reopened"]
 
 
 def store_merged_tasks():
@@ -139,7 +147,7 @@ def store_outbox_tasks():
 
 
 STAGES = {
-    "running": [store_finished_tasks, store_started_tasks],
+    "running": [store_finished_tasks, store_discarded_call, store_started_tasks],
     "paused": [store_held_tasks],
     "stopped": [
         store_queued_tasks,
