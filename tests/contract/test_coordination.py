@@ -235,6 +235,14 @@ def test_swap_without_a_ttl_clears_the_earlier_ttl(
     assert store.load_document(name) is not None
 
 
+def test_more_documents_can_be_read_than_a_statement_has_parameters(store: Coordination, name: str) -> None:
+    keys = [f"{name}/{number}" for number in range(70_000)]
+    stored = {key: key.encode() for key in (keys[0], keys[40_000], keys[-1])}
+    store.compare_and_swap_many([ConditionalWrite(key, ABSENT, value) for key, value in stored.items()])
+    documents = zip(keys, store.load_documents(keys), strict=True)
+    assert {key: found.value for key, found in documents if found is not None} == stored
+
+
 def test_swap_many_skips_documents_with_stale_versions(store: Coordination, name: str) -> None:
     keys = [f"{name}/{number}" for number in range(1000)]
     assert store.load_documents(keys) == [None] * 1000

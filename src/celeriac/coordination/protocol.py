@@ -123,7 +123,7 @@ class Coordination(Protocol):
         """
 
     def load_documents(self, keys: Sequence[str]) -> list[VersionedValue | None]:
-        """Read up to 1,000 documents atomically, and return them in the order of `keys`. See `load_document`."""
+        """Return documents in the order of `keys`. A read of up to 1,000 is atomic. See `load_document`."""
 
     def document_keys(self, prefix: str) -> list[str]:
         """Return the keys of the documents with a prefix. This may read every key of the store."""

@@ -1,4 +1,4 @@
-"""Versioned documents in SQL. Reading or writing any number of them is one request."""
+"""Versioned documents in SQL. One request reads or writes many of them."""
 
 # ruff: noqa: S608 - the statements are composed of constants
 from __future__ import annotations
@@ -9,6 +9,9 @@ from typing import Any
 
 from celeriac.coordination.protocol import ABSENT, ConditionalWrite, VersionedValue, random_document_version
 from celeriac.coordination.sql.transaction import Reply, Transaction
+
+#: Each key is a parameter, and SQLite allows 32,766 parameters in a statement.
+_KEYS_PER_READ = 4096
 
 _CREATE_DOCUMENT = """
 INSERT INTO celeriac_documents (key, value, version, lapses_at) VALUES (:key, :value, :new_version, :now + :ttl_s)
@@ -25,10 +28,10 @@ def read_documents(
     query: Callable[..., list[tuple[Any, ...]]], keys: Sequence[str]
 ) -> list[VersionedValue | None]:
     """Return documents in the order of `keys`. `query` takes a statement and its values, and returns the rows."""
-    if not keys:
-        return []
-    statement, values = _select_unexpired("key, value, version", keys)
-    rows = query(statement, **values)
+    rows = []
+    for start in range(0, len(keys), _KEYS_PER_READ):
+        statement, values = _select_unexpired("key, value, version", keys[start : start + _KEYS_PER_READ])
+        rows += query(statement, **values)
     found = {key: VersionedValue(bytes(value), int(version)) for key, value, version in rows}
     return [found.get(key) for key in keys]
 
