@@ -107,6 +107,53 @@ def test_successor_that_is_sent_twice_is_one_call(shop: Shop, sent_by: str) -> N
         assert len(set(shop.ran)) == len(shop.ran) == sends
 
 
+LINKS = {
+    "task": (lambda pay: pay.si(), 1),
+    "equal tasks": (lambda pay: [pay.si(), pay.si()], 2),
+    "group": (lambda pay: group(pay.si(), pay.si()), 2),
+    "chain": (lambda pay: pay.si() | pay.si(), 2),
+}
+
+
+@pytest.mark.parametrize("option", ["link", "link_error"])
+@pytest.mark.parametrize("shape", LINKS)
+def test_link_without_an_id_that_is_sent_twice_is_one_call(shop: Shop, shape: str, option: str) -> None:
+    @shop.task(bind=True)  # Celery sends a bound errback, instead of calling it.
+    def pay(self: Any) -> None:
+        charge(shop)
+
+    @shop.task
+    def reserve() -> None:
+        if option == "link_error":
+            raise OSError("sold out")
+
+    build, charges = LINKS[shape]
+    links = build(pay)
+    for sends in (1, 2):
+        reserve.apply_async(task_id=f"order-{sends}", **{option: links})
+        first = shop.deliver()
+        assert shop.drain() == charges
+        redeliver(shop, first)
+        assert shop.drain() >= charges
+        assert len(set(shop.ran)) == len(shop.ran) == sends * charges
+
+
+def test_errback_of_a_replay_is_another_call(shop: Shop) -> None:
+    @shop.task
+    def refund() -> None:
+        charge(shop)
+
+    @shop.task
+    def reserve() -> None:
+        raise OSError("sold out")
+
+    reserve.apply_async(link_error=refund.si())
+    shop.drain()
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert len(set(shop.ran)) == 2
+
+
 def test_copies_from_an_interrupted_deferral_share_their_steps(shop: Shop) -> None:
     waits = [BUSY]
 

@@ -41,6 +41,7 @@ from celeriac.flow.identity import deduplication_key, key_from_task_arguments, p
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
 from celeriac.message import TaskMessage, wire
+from celeriac.message.links import with_stable_ids
 from celeriac.message.received import received_headers, received_message, running_message, update_received
 from celeriac.message.task import epoch_seconds
 from celeriac.plan import Policy
@@ -334,6 +335,9 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
             _record_success(run, flow)
         if request.chain:
             request.celeriac_next_step = request.chain[-1]
+        if request.callbacks:
+            traced = _traced_request(run)
+            traced.callbacks = with_stable_ids(traced.callbacks, traced, "callback")
         return returned
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)

@@ -1,0 +1,55 @@
+"""Gives a finished task's callbacks and errbacks the same task ids in every delivery of its message.
+
+A chain's sender chooses the ids of its steps. A link gets a random id when it is sent. If the worker dies just after
+that, the next delivery would send the link under another id, and the two copies would not share their checkpoints.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from celeriac.message import wire
+from celeriac.message.received import received_message
+
+
+def with_stable_ids(links: Any, request: Any, role: str) -> Any:
+    """Return a copy of a request's links, in which the tasks without an id have one that derives from its call.
+
+    Args:
+        role: "callback" or "errback", because one delivery may succeed and another fail.
+    """
+    message = received_message(request)
+    if message.call is None:
+        return links
+    retries = wire.retries_made(message.headers, request.retries)
+    try:
+        return _with_ids(links, (request.id, message.call, message.generation, retries, role))
+    except (AttributeError, LookupError, TypeError):
+        return links  # Celery reports a malformed link when it sends that.
+
+
+def _with_ids(part: Any, path: tuple[object, ...]) -> Any:
+    if isinstance(part, list | tuple):
+        return [_with_ids(member, (*path, index)) for index, member in enumerate(part)]
+    if not isinstance(part, Mapping) or _forms_chord(part):
+        return part
+    if part.get("subtask_type"):
+        tasks = _with_ids(part["kwargs"]["tasks"], path)
+        return {**part, "kwargs": {**part["kwargs"], "tasks": tasks}}
+    options = part.get("options") or {}
+    if options.get("task_id"):
+        return part
+    task_id = str(UUID(wire.derived_name(*path)))
+    return {**part, "options": {**options, "task_id": task_id}}
+
+
+def _forms_chord(signature: Mapping[str, Any]) -> bool:
+    """Return whether Celery may send a signature as a chord. Its group id is random, so each send needs new members."""
+    match signature.get("subtask_type"):
+        case None | "group":
+            return False
+        case "chain":
+            return any(step.get("subtask_type") for step in signature["kwargs"]["tasks"])
+    return True
