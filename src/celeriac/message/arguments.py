@@ -203,7 +203,15 @@ def _has_hidden_function(task: Any, kind: object) -> bool:
     takes_any = not layers or _name_of(layers[-1].signature, kind) is not None
     function = inspect.unwrap(_declared_run(task))
     is_wrapper = not inspect.isroutine(function) or bool(_enclosed_functions(function))
-    return takes_any and is_wrapper
+    return takes_any and (is_wrapper or _passes_positional_on(function))
+
+
+def _passes_positional_on(function: Any) -> bool:
+    """Return whether a function unpacks its `*args`, like a base class's `run` that delegates to a method."""
+    nodes = _source_nodes(function)
+    variadic = {node.vararg.arg for node in nodes if isinstance(node, ast.arguments) and node.vararg}
+    unpacked = (part for node in nodes if isinstance(node, ast.Starred) for part in ast.walk(node))
+    return any(isinstance(part, ast.Name) and part.id in variadic for part in unpacked)
 
 
 @_cached_by_task

@@ -165,7 +165,30 @@ def test_calls_whose_key_cannot_be_located_are_not_merged(make_shop, caplog):
     assert caplog.text.count('pass "account" by name') == 1
 
 
+def test_calls_are_not_merged_if_a_base_class_passes_their_arguments_to_a_method(make_shop):
+    class Base(celery.Task):
+        def run(self, *args, **kwargs):
+            return self.handle(*args, **kwargs)
+
+    class Report(Base):
+        name = "report"
+
+        def handle(self, account):
+            return account
+
+    shop = make_shop(tasks={"report": BY_ACCOUNT})
+    task = shop.app.register_task(Report())
+    first, other, repeated = (task.delay(account) for account in ("ann", "bob", "ann"))
+    shop.work()
+    assert (first.get(20), other.get(20), repeated.id) == ("ann", "bob", first.id)
+
+
+def forward(*args, **kwargs):
+    return report(*args[1:], **kwargs)
+
+
 OPAQUE = {
+    "forwarding": (forward, lambda task, account: task.delay(3, account)),
     "rebuilding": (rebuilding(report), lambda task, account: task.delay(3, account)),
     "swapping": (swapping(report), lambda task, account: task.delay(3, account)),
     "renaming": (renaming(report), lambda task, account: task.delay(owner=account)),
