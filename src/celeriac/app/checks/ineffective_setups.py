@@ -11,6 +11,7 @@ from celeriac.compat.configuration import uncalled_configuration_handlers
 from celeriac.errors import PlanError
 from celeriac.events import emit
 from celeriac.runtime import runtime_of
+from celeriac.tasks.stages import policy_of
 
 #: How `result_backend` starts if the results are in tables that only beat cleans up.
 _CLEANED_BY_BEAT = (
@@ -24,7 +25,7 @@ _CLEANED_BY_BEAT = (
 
 def find_traps(app: Celery) -> list[PlanError]:
     """Return the warnings for an app whose task modules have been imported."""
-    return [*_find_late_handlers(app), *_find_unexpiring_results(app)]
+    return [*_find_late_handlers(app), *_find_unexpiring_results(app), *_find_undeclared_limits(app)]
 
 
 def warn_of_traps(app: Celery, *, is_beat: bool = False) -> None:
@@ -60,3 +61,19 @@ def _find_unexpiring_results(app: Celery) -> Iterator[PlanError]:
             fix="add [beat] with replicas = 1, or with replicas = 0 if a beat runs elsewhere",
             severity="warning",
         )
+
+
+def _find_undeclared_limits(app: Celery) -> Iterator[PlanError]:
+    """Check the policies in the code. The plan's own rules refuse such a limit under [tasks]."""
+    plan = runtime_of(app).plan
+    for name, task in sorted(app.tasks.items()):
+        limit = policy_of(task).limit
+        if limit is not None and limit not in plan.limits:
+            yield PlanError(
+                "PLAN-393",
+                f'the limit "{limit}" is not declared under [limits], so {name} runs without it.',
+                at=f"the policy of {name}",
+                known=list(plan.limits),
+                fix=f"add [limits.{limit}], or use a declared limit",
+                severity="warning",
+            )
