@@ -6,6 +6,7 @@ A failed stage does not stop the others. The results are saved after each stage.
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import os
 import signal
@@ -51,6 +52,7 @@ STAGES = {
     "previous-release": pytest_command("previous-release"),
     "omitted-applications": pytest_command("applications", "--omitted", "--variants=1"),
     "omitted-examples": pytest_command("examples JOBS=3", "--omitted", "--variants=1"),
+    "libraries": pytest_command("libraries"),
     "versions": "make versions",
     "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
     "search": "make soak MINUTES=30",
@@ -89,7 +91,13 @@ def run_stage(command: str, log: Path) -> Result:
         environ.pop(name, None)
     commit = describe_commit()
     started_at = time.monotonic()
-    with log.open("w") as output:
+    with log.open("a") as output:
+        # The stage inherits the lock with its output, and keeps it if this process is killed.
+        try:
+            fcntl.flock(output, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            sys.exit(f"An earlier run is still writing to {log}. fix: wait for its processes, or stop them")
+        output.truncate(0)
         exit_code = subprocess.call(
             ["sh", "-c", command],
             cwd=ROOT,
@@ -101,16 +109,24 @@ def run_stage(command: str, log: Path) -> Result:
     return Result(has_passed=exit_code == 0, seconds=time.monotonic() - started_at, commit=commit)
 
 
+def run_background_stage(command: str, log: Path) -> Result:
+    """Run a stage, and save a success at once, so that interrupting another stage does not lose it."""
+    result = run_stage(command, log)
+    if result.has_passed:
+        write_result(log.with_suffix(".json"), result)
+    return result
+
+
 def run_stages(commands: Mapping[str, str], folder: Path) -> None:
     """Run the stages in order, and save their results."""
-    # Only this thread saves results, because another could not tell Ctrl-C from a failure.
+    # Only this thread saves a failure, because another could not tell it from Ctrl-C.
     unsaved: dict[str, Future[Result]] = {}
     with ThreadPoolExecutor() as background:
         for name, command in commands.items():
             log = folder / f"{name}.log"
             print(f"Running {name}. Its output is in {log}.", flush=True)
             if name in IN_BACKGROUND:
-                unsaved[name] = background.submit(run_stage, command, log)
+                unsaved[name] = background.submit(run_background_stage, command, log)
             else:
                 save_result(folder, name, run_stage(command, log))
             for finished in [other for other, future in unsaved.items() if future.done()]:
@@ -129,8 +145,15 @@ def restore_signals_for_stages() -> None:
 
 def save_result(folder: Path, name: str, result: Result) -> None:
     """Save and announce a stage's result."""
-    (folder / f"{name}.json").write_text(json.dumps(asdict(result)))
+    write_result(folder / f"{name}.json", result)
     print(f"{name} {result.outcome} after {result.seconds / 60:.1f} minutes.", flush=True)
+
+
+def write_result(path: Path, result: Result) -> None:
+    """Replace a result's file atomically."""
+    partial = path.with_suffix(".partial")
+    partial.write_text(json.dumps(asdict(result)))
+    partial.replace(path)
 
 
 def read_result(folder: Path, name: str) -> Result | None:

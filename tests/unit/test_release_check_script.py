@@ -74,6 +74,30 @@ def test_background_stage_runs_beside_the_next_and_can_fail_the_check(tmp_path, 
     assert "| plateau | FAILED |" in capsys.readouterr().out
 
 
+def test_background_stage_that_has_passed_survives_an_interruption(tmp_path, monkeypatch):
+    run_stage = release_check.run_stage
+
+    def interrupt_search(command, log):
+        if log.stem == "search":
+            raise KeyboardInterrupt
+        return run_stage(command, log)
+
+    monkeypatch.setattr(release_check, "run_stage", interrupt_search)
+    with pytest.raises(KeyboardInterrupt):
+        release_check.main([], {"plateau": "true", "search": "true"}, tmp_path)
+    assert release_check.read_result(tmp_path, "plateau").has_passed
+
+
+def test_stage_does_not_start_beside_the_processes_of_its_earlier_run(tmp_path):
+    log, stop = tmp_path / "log", tmp_path / "stop"
+    release_check.run_stage(f"until test -e '{stop}'; do sleep 0.05; done &", log)
+    try:
+        with pytest.raises(SystemExit, match="still writing"):
+            release_check.run_stage("true", log)
+    finally:
+        stop.touch()
+
+
 def test_stage_receives_a_signal_that_the_check_ignores(tmp_path):
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
