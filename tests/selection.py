@@ -47,7 +47,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    check_variants_exist(items)
+    check_full_markers(items)
     in_stage = [item for item in items if is_in_stage(config, item)]
     if config.getoption("--omitted"):
         selected = set(sample_omitted(in_stage, config.getoption("--variants")))
@@ -95,8 +95,17 @@ def is_wanted(config: pytest.Config, item: pytest.Item) -> bool:
         return False
     if config.getoption("--timing"):
         return "time_budget" in getattr(item, "fixturenames", ())
-    is_named = item.nodeid in config.args or function_of(item) in config.args
-    return is_named or is_full(config) or is_in_ci(item)
+    return is_full(config) or is_in_ci(item) or is_named(config, item)
+
+
+def is_named(config: pytest.Config, item: pytest.Item) -> bool:
+    """Return whether the command line has a test as FILE::TEST, with or without its variant."""
+    names = (item.nodeid.partition("::")[2], function_of(item).partition("::")[2])
+    for argument in config.args:
+        path, _, name = argument.partition("::")
+        if name in names and (config.invocation_params.dir / path).resolve() == item.path.resolve():
+            return True
+    return False
 
 
 def is_in_ci(item: pytest.Item) -> bool:
@@ -110,12 +119,17 @@ def is_in_ci(item: pytest.Item) -> bool:
     return variant_of(item) in full.kwargs.get("except_for", ())
 
 
-def check_variants_exist(items: list[pytest.Item]) -> None:
-    """Fail if `full(except_for=...)` names an unknown variant, which would silently remove the test from CI."""
+def check_full_markers(items: list[pytest.Item]) -> None:
+    """Fail for a mistake in the arguments of `full`, which would silently remove a test from CI."""
     collected = {item.nodeid for item in items}
     for item in items:
         full = item.get_closest_marker("full")
-        if full is None or any("[" in argument for argument in item.config.args):
+        if full is None:
+            continue
+        has_text = any(isinstance(value, str) for value in full.kwargs.values())
+        if full.args or has_text or set(full.kwargs) not in (set(), {"on"}, {"except_for"}):
+            raise pytest.UsageError(f"{item.nodeid}: full takes either on=[...] or except_for=[...]")
+        if any("[" in argument for argument in item.config.args):
             continue
         for variant in full.kwargs.get("except_for", ()):
             if f"{function_of(item)}[{variant}]" not in collected:
@@ -135,7 +149,9 @@ def sample_omitted(items: list[pytest.Item], limit: int | None = None) -> list[p
     uses: Counter[str] = Counter()
     for cases in cases_by_function.values():
         cases.sort(key=lambda case: uses[variant_of(case)])
-        chosen = cover_pairs(cases)[:limit]
+        omitted = [case for case in cases if not is_in_ci(case)]
+        # A value with a hyphen can look like several, all of which CI covers.
+        chosen = cover_pairs(cases)[:limit] or omitted[:1]
         uses.update(map(variant_of, chosen))
         sample.extend(chosen)
     return sample

@@ -56,3 +56,18 @@ def test_limited_sample_has_every_test_and_takes_turns_with_the_variants():
     cases = [Case(broker, full, test=test) for test in "abc" for broker in ("redis", "sqlite", "sqs")]
     sample = selection.sample_omitted(cases, limit=1)
     assert [case.nodeid.partition("::")[2] for case in sample] == ["a[sqlite]", "b[sqs]", "c[sqlite]"]
+
+
+def test_sample_has_a_variant_whose_name_starts_like_that_of_ci():
+    full = pytest.mark.full(except_for=["user-1-long"])
+    short, long = Case("user-1", full), Case("user-1-long", full)
+    assert selection.sample_omitted([short, long]) == [short]
+
+
+@pytest.mark.parametrize(
+    "marker",
+    [pytest.mark.full(["redis"]), pytest.mark.full(exept_for=["redis"]), pytest.mark.full(on="postgres")],
+)
+def test_mistaken_marker_is_refused(marker):
+    with pytest.raises(pytest.UsageError, match="full takes"):
+        selection.check_full_markers([Case("redis", marker)])

@@ -67,6 +67,8 @@ RESUMES = ("steps", "sleeps", "calls")
 PLAN_CHANGES = ("remove limits", "rename limit", "rename entry", "remove task")
 PAUSES = ("pause task", "pause key", "pause queue")
 ACTIONS = (*PAUSES, "cancel", "purge", "replay", "reschedule", "move", *PLAN_CHANGES)
+#: The last three are never drawn from the lists above.
+_KNOWN_NAMES = {*POLICIES, *FEATURES, *FORMS, *ACTIONS, "plain", "short queue", "add task"}
 
 HAND_OFF_FAULTS = ("crash before", "crash after", "lost request", "lost reply", "late reply")
 FAULTS = (*HAND_OFF_FAULTS, "kill", "coordination outage", "broker outage", "results outage")
@@ -210,7 +212,10 @@ class Scenario:
         values["policies"] = tuple(values["policies"])
         values["features"] = tuple(values.get("features", ()))
         values["steps"] = tuple(_STEP_TYPES[kind](**given) for kind, given in values["steps"])
-        return cls(**values)
+        scenario = cls(**values)
+        if unknown := sorted(scenario._names - _KNOWN_NAMES):
+            raise ValueError(f"unknown policies, features, forms or actions: {', '.join(unknown)}")
+        return scenario
 
     def __str__(self) -> str:
         keyed = "by key" if self.is_keyed else "by task"

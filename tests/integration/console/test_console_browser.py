@@ -321,9 +321,7 @@ def test_no_page_is_wider_than_its_window_and_hostile_text_runs_nothing(
 
 @pytest.mark.timeout(900)
 @pytest.mark.full
-def test_every_page_is_accessible_and_fits_a_phone(
-    busy: BusyConsole, browser: Browser, is_full_run: bool
-) -> None:
+def test_every_page_is_accessible_and_fits_a_phone(busy: BusyConsole, browser: Browser) -> None:
     from axe_playwright_python.base import AXE_SCRIPT
 
     page = open_page(browser, busy.url)
@@ -333,7 +331,7 @@ def test_every_page_is_accessible_and_fits_a_phone(
     for path in [*busy.paths, "/nowhere"]:
         page.evaluate(SHOW_PAGE, path)
         assert page.locator("h1").count() == 1, path
-        for width, scheme in VIEWS if is_full_run else VIEWS[1:]:
+        for width, scheme in VIEWS:
             page.set_viewport_size({"width": width, "height": 844})
             page.emulate_media(color_scheme=scheme)
             found = page.evaluate(PAGE_FAULTS, {"runsAxe": scheme is not None})
