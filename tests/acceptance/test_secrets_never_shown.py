@@ -77,10 +77,7 @@ def test_planted_secrets_do_not_leak(project, tmp_path, eventually):
     with ExitStack() as running:
         folder = tmp_path / "redis"
         folder.mkdir()
-        try:
-            server = running.enter_context(running_redis(folder))
-        except FileNotFoundError as missing:
-            pytest.skip(str(missing))
+        server = running.enter_context(running_redis(folder))
         Redis(port=server.port).config_set("requirepass", broker)
         environ = {
             "SHOP_BROKER": f"redis://:{quote(broker, safe='')}@127.0.0.1:{server.port}/0",

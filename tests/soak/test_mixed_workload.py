@@ -139,7 +139,7 @@ def backend(request, tmp_path) -> Iterator[Backend]:
                 yield Backend(*[redis.url] * 3, lambda: restart(redis), redis.frozen)
                 return
             if not has_newer_rabbitmq():
-                pytest.skip("RabbitMQ 4 is not installed: run scripts/install-servers")
+                raise FileNotFoundError("RabbitMQ 4 is not installed: run scripts/install-servers")
             node = stack.enter_context(running_node(tmp_path))
 
             def restart_node() -> None:

@@ -46,7 +46,7 @@ concurrency = 4
 @pytest.fixture
 def nodes(tmp_path) -> Iterator[list[RabbitMQNode]]:
     if not has_newer_rabbitmq():
-        pytest.skip("RabbitMQ 4 is not installed: run scripts/install-servers")
+        raise FileNotFoundError("RabbitMQ 4 is not installed: run scripts/install-servers")
     with running_cluster(tmp_path) as cluster:
         yield cluster
 

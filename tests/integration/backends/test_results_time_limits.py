@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -58,12 +57,7 @@ def hard():
 
 @pytest.fixture
 def results(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FaultyRedis]:
-    try:
-        server = FaultyRedis(tmp_path_factory.mktemp("results"))
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    server = FaultyRedis(tmp_path_factory.mktemp("results"))
     yield server
     server.kill()
 

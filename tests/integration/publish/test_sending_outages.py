@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import sqlite3
 import subprocess
@@ -62,12 +61,7 @@ def by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
 def server(tmp_path: Path) -> Iterator[FaultyRedis]:
     folder = tmp_path / "redis"
     folder.mkdir()
-    try:
-        faulty = FaultyRedis(folder)
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    faulty = FaultyRedis(folder)
     yield faulty
     faulty.kill()
 

@@ -154,7 +154,7 @@ def test_remote_control_works_without_transient_non_exclusive_queues(
     tmp_path: Path, project: Callable[..., Project]
 ) -> None:
     if not has_newer_rabbitmq():
-        pytest.skip("needs RabbitMQ 4, which scripts/install-servers makes as root")
+        raise FileNotFoundError("RabbitMQ 4 is not installed: run scripts/install-servers")
     refusing = "deprecated_features.permit.transient_nonexcl_queues = false\n"
     with running_rabbitmq(tmp_path, settings=refusing) as server:
         shop = project(plan=PLAN, tasks=TASKS, environ={"BROKER": server.url})

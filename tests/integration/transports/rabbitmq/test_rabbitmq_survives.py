@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import time
@@ -87,13 +86,8 @@ PROCESSES = {"CELERY_CUSTOM_WORKER_POOL": "celeriac.pools.processes:TaskPool"}
 def node(tmp_path: Path) -> Iterator[RabbitMQNode]:
     folder = tmp_path / "server"
     folder.mkdir()
-    try:
-        with running_node(folder) as node:
-            yield node
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    with running_node(folder) as node:
+        yield node
 
 
 @pytest.fixture

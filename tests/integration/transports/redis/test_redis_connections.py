@@ -46,12 +46,7 @@ RIGHTS = "~* &* +@read +@write +@pubsub +@scripting +@transaction +@connection +
 @contextmanager
 def started(folder: Path, *options: str) -> Iterator[FaultyRedis]:
     folder.mkdir()
-    try:
-        server = FaultyRedis(folder, *options)
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    server = FaultyRedis(folder, *options)
     try:
         yield server
     finally:

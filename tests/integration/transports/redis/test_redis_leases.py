@@ -114,10 +114,7 @@ def test_task_of_a_dead_worker_is_requeued_after_a_clock_change(hours: int, serv
 
 
 def test_outage_does_not_expire_the_lease_of_a_live_consumer(tmp_path: Path) -> None:
-    try:
-        frozen = FaultyRedis(tmp_path)
-    except FileNotFoundError as missing:
-        pytest.skip(str(missing))
+    frozen = FaultyRedis(tmp_path)
     try:
         send(frozen.url, "task")
         holder = Worker(frozen.url)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import threading
@@ -104,12 +103,7 @@ def stop(**_):
 def server(tmp_path: Path) -> Iterator[FaultyRedis]:
     folder = tmp_path / "server"
     folder.mkdir()
-    try:
-        started = FaultyRedis(folder)
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    started = FaultyRedis(folder)
     yield started
     started.kill()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -47,13 +46,8 @@ def call():
 def server(tmp_path: Path) -> Iterator[TlsRedisServer]:
     folder = tmp_path / "server"
     folder.mkdir()
-    try:
-        with running_tls_redis(folder, asks_for_certificates=True) as running:
-            yield running
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    with running_tls_redis(folder, asks_for_certificates=True) as running:
+        yield running
 
 
 def test_broker_results_and_coordination_use_mutual_tls(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 import threading
 import time
@@ -238,12 +237,7 @@ class Shop:
 
 @contextmanager
 def running(folder: Path) -> Iterator[FaultyRedis]:
-    try:
-        server = FaultyRedis(folder)
-    except FileNotFoundError as missing:
-        if os.environ.get("CI") == "true":
-            raise
-        pytest.skip(str(missing))
+    server = FaultyRedis(folder)
     try:
         yield server
     finally:
