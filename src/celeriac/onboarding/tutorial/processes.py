@@ -9,7 +9,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextvars import ContextVar
 from pathlib import Path
 from types import FrameType
 from typing import NoReturn
@@ -19,6 +20,8 @@ from celeriac.supervise.parent_link import VARIABLE
 
 #: The termination signals received so far, oldest first.
 _received_signals: list[int] = []
+#: Set while a signal must not interrupt the tutorial.
+_IS_EXIT_POSTPONED: ContextVar[bool] = ContextVar("celeriac-exit-postponed", default=False)
 
 
 def install_exit_signal_handlers() -> None:
@@ -40,7 +43,18 @@ def exit_if_signalled() -> None:
 
 def _record_signal_and_exit(number: int, _frame: FrameType | None) -> None:
     _received_signals.append(number)
-    _exit_for_signal(number)
+    if not _IS_EXIT_POSTPONED.get():
+        _exit_for_signal(number)
+
+
+@contextlib.contextmanager
+def _postponing_exit() -> Iterator[None]:
+    token = _IS_EXIT_POSTPONED.set(True)
+    try:
+        yield
+    finally:
+        _IS_EXIT_POSTPONED.reset(token)
+    exit_if_signalled()
 
 
 def _exit_for_signal(number: int) -> NoReturn:
@@ -153,7 +167,8 @@ class TutorialProcessGroup:
             VARIABLE: f"{child_end.fileno()}:{_STOP_TIMEOUT_S:g}",
             "PYTHONUNBUFFERED": "1",
         }
-        with child_end, log.open("ab") as out:
+        # An exit inside `Popen` would leave a process that `stop_all` does not know.
+        with _postponing_exit(), child_end, log.open("ab") as out:
             process = subprocess.Popen(  # noqa: S603 - our own program
                 [sys.executable, "-m", "celeriac", *argv[1:]],
                 cwd=self._folder,
@@ -164,7 +179,7 @@ class TutorialProcessGroup:
                 start_new_session=True,  # only the tutorial receives Ctrl-C, and it then stops the child
                 pass_fds=(child_end.fileno(),),
             )
-        child = self._children[name] = TutorialProcess(name, process, parent_end, log)
+            child = self._children[name] = TutorialProcess(name, process, parent_end, log)
         child.await_ready()
         return child
 

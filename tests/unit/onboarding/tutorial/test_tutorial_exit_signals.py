@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 
 import pytest
 
-from celeriac.onboarding.tutorial.processes import exit_if_signalled, install_exit_signal_handlers
+from celeriac.onboarding.tutorial.processes import (
+    TutorialProcessGroup,
+    exit_if_signalled,
+    install_exit_signal_handlers,
+)
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -45,3 +50,20 @@ def test_signal_inside_a_destructor_exits_at_the_next_wait(number: int, kind: ty
 def test_signal_exits_immediately() -> None:
     with pytest.raises(KeyboardInterrupt):
         os.kill(os.getpid(), signal.SIGINT)
+
+
+def test_process_that_is_starting_during_a_signal_is_stopped(tmp_path, monkeypatch) -> None:
+    started = []
+    start = subprocess.Popen
+
+    def start_and_signal(_argv, **options):
+        started.append(start(["sleep", "60"], **options))
+        os.kill(os.getpid(), signal.SIGTERM)
+        return started[0]
+
+    monkeypatch.setattr(subprocess, "Popen", start_and_signal)
+    processes = TutorialProcessGroup(tmp_path, os.environ, tmp_path)
+    with pytest.raises(SystemExit):
+        processes.start("web-1", ["celeriac", "worker"])
+    processes.stop_all()
+    assert started[0].returncode == -signal.SIGTERM
