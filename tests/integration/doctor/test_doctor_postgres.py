@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from uuid import uuid4
 
 import psycopg
@@ -12,6 +12,7 @@ from celeriac import Plan, Pool, Queue, create_app
 from celeriac.doctor import run_rules, select_rules
 from celeriac.doctor.rules import postgres as rules
 from servers.pgbouncer_server import running_pgbouncer
+from servers.postgres_server import running_postgres
 
 
 def findings(url: str, rule: str, **fields):
@@ -110,6 +111,18 @@ def test_plan_is_compared_with_the_connection_limits(postgres_url, admin, role):
     admin.execute(f"ALTER ROLE {role} CONNECTION LIMIT 3")
     (finding,) = findings(as_role(postgres_url, role), "postgres-connections", **pools(1))
     assert finding.facts["connection_limit"] == 3
+
+
+def test_crowded_server_of_another_store_is_reported_once(tmp_path):
+    with running_postgres({"max_connections": "23"}) as server, ExitStack() as stack:
+        url = server.new_database()
+        stores = {"folder": tmp_path, "state": url, "coordination": url}
+        assert findings("sqlite:///broker.db", "store-connections", **stores) == ()
+        for _ in range(16):
+            stack.enter_context(psycopg.connect(url))
+        (finding,) = findings("sqlite:///broker.db", "store-connections", **stores)
+        assert finding.facts["max_connections"] == 20
+        assert findings(url, "store-connections", **stores) == ()
 
 
 def test_pooler_is_detected(postgres_url, tmp_path):

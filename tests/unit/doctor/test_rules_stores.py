@@ -6,10 +6,11 @@ import os
 import socket
 import subprocess
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
+from redis import Redis
 from sqlalchemy import MetaData, create_engine
 
 from celeriac import outbox_table
@@ -23,7 +24,7 @@ from celeriac.records import DeadLetterStore, Letter
 from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import times_from_plan_schedule
-from servers.redis_server import free_port
+from servers.redis_server import free_port, running_redis
 from support.waiting import eventually
 
 ONE = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
@@ -238,6 +239,16 @@ def test_clock_skew_is_reported_with_its_size(system, redis_server, monkeypatch)
     (found,) = eventually(lambda: shop.found("clock-skew"))
     assert found.level == "advice"
     assert found.facts["ahead_s"] == pytest.approx(-5, abs=0.5 + found.facts["unsure_s"])
+
+
+def test_a_coordination_store_near_its_limit_of_clients_is_advice(system, tmp_path_factory):
+    with running_redis(tmp_path_factory.mktemp("redis")) as server, ExitStack() as stack:
+        shop = system(**ONE, coordination=server.url)
+        assert shop.found("store-connections") == []
+        for _ in range(40):
+            stack.enter_context(Redis.from_url(server.url)).config_set("maxclients", 50)
+        (found,) = shop.found("store-connections")
+        assert (found.level, found.facts["max_connections"]) == ("advice", 50)
 
 
 def test_a_problem_of_the_plan_keeps_its_code_and_a_warning_is_advice(system):

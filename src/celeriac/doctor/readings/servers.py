@@ -1,10 +1,10 @@
-"""Readings from servers and workers: clocks, queue arguments and registered tasks."""
+"""Readings from servers and workers: clocks, connections, queue arguments and registered tasks."""
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -14,7 +14,6 @@ from kombu.exceptions import ChannelError
 from sqlalchemy import text
 
 from celeriac.app.setup.broker_selection import supports_remote_control
-from celeriac.doctor.finding import format_url_without_secrets
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import main_stores_of
@@ -25,52 +24,79 @@ from celeriac.transports.driver import transport_extensions_or_default
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
 _REPLY_TIMEOUT_S = 1.5
 _RATE_LIMIT = re.compile(r"[\[ ]rate_limit=(\d+(?:\.\d+)?(?:/[smh])?)[\] ]")
+_COUNT_CONNECTIONS = text("""
+SELECT count(*), current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+    - coalesce(current_setting('reserved_connections', true)::int, 0)
+FROM pg_stat_activity WHERE datname IS NOT NULL AND usesysid IS NOT NULL
+""")
 
 
-class ClockSkew(msgspec.Struct, frozen=True, kw_only=True):
-    """The offset of a server's clock, which is `ahead_s` ahead of this host's, plus or minus `unsure_s`."""
+class StoreServer(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a store's Redis or PostgreSQL server.
 
-    at: str
+    Attributes:
+        ahead_s: How far its clock is ahead of this host's, plus or minus `unsure_s`.
+        max_connections: Its limit of clients, or 0 if it does not report one.
+    """
+
+    url: str
     ahead_s: float
     unsure_s: float
+    connections: int
+    max_connections: int
 
 
-def measure_clock_skews(plan: Plan) -> list[ClockSkew]:
-    """Measure the clock offset of the Redis and Postgres servers used for coordination, records and results.
+def read_store_servers(plan: Plan) -> list[StoreServer]:
+    """Read the servers used for coordination, records and results. Errors from the client libraries propagate."""
+    servers = []
+    for url in dict.fromkeys(store.url for store in main_stores_of(plan) if store.name != "broker"):
+        scheme = url.partition(":")[0].partition("+")[0]
+        if scheme in REDIS_SCHEMES:
+            servers.append(_read_redis(url))
+        elif scheme in ("postgresql", "postgres", "django"):
+            servers.append(_read_postgres(url, plan))
+    return servers
 
-    Errors from the client libraries propagate.
-    """
-    urls = dict.fromkeys(store.url for store in main_stores_of(plan) if store.name != "broker")
-    return [skew for url in urls for skew in _measure_clock_skew(url, plan)]
 
+def _read_redis(url: str) -> StoreServer:
+    from redis import ResponseError  # noqa: PLC0415 - optional dependency
 
-def _measure_clock_skew(url: str, plan: Plan) -> Iterator[ClockSkew]:
-    scheme = url.partition(":")[0].partition("+")[0]
-    if scheme in REDIS_SCHEMES:
-        from celeriac.stores.redis import open_redis  # noqa: PLC0415 - optional dependency
+    from celeriac.stores.redis import open_redis  # noqa: PLC0415 - optional dependency
 
-        with open_redis(url) as client:
-            client.ping()  # Connect first, so that connecting is not timed.
-            requested_at = time.time()
-            seconds, microseconds = client.time()
-        server_s = seconds + microseconds / 1e6
-    elif scheme in ("postgresql", "postgres", "django"):
-        engine = open_engine(url, plan.folder)
+    with open_redis(url) as client:
+        # This connects first, so that connecting is not timed.
         try:
-            with open_connection(engine) as connection:
-                requested_at = time.time()
-                server_s = float(
-                    connection.execute(text("SELECT extract(epoch FROM clock_timestamp())")).scalar_one()
-                )
-        finally:
-            close_engine(engine)
-    else:
-        return
-    replied_at = time.time()
-    yield ClockSkew(
-        at=format_url_without_secrets(url),
-        ahead_s=server_s - (requested_at + replied_at) / 2,
+            clients = client.info("clients")
+        except ResponseError:  # Some hosted servers refuse INFO.
+            clients = {}
+        requested_at = time.time()
+        seconds, microseconds = client.time()
+        replied_at = time.time()
+    return StoreServer(
+        url=url,
+        ahead_s=seconds + microseconds / 1e6 - (requested_at + replied_at) / 2,
         unsure_s=(replied_at - requested_at) / 2,
+        connections=clients.get("connected_clients", 0),
+        max_connections=clients.get("maxclients", 0),
+    )
+
+
+def _read_postgres(url: str, plan: Plan) -> StoreServer:
+    engine = open_engine(url, plan.folder)
+    try:
+        with open_connection(engine) as connection:
+            connections, max_connections = connection.execute(_COUNT_CONNECTIONS).one()
+            requested_at = time.time()
+            server_s = connection.execute(text("SELECT extract(epoch FROM clock_timestamp())")).scalar_one()
+            replied_at = time.time()
+    finally:
+        close_engine(engine)
+    return StoreServer(
+        url=url,
+        ahead_s=float(server_s) - (requested_at + replied_at) / 2,
+        unsure_s=(replied_at - requested_at) / 2,
+        connections=connections,
+        max_connections=max_connections,
     )
 
 

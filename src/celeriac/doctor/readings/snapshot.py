@@ -176,7 +176,7 @@ class SystemSnapshot:
         self.cluster: LazyBackgroundReading[list[ClusterNode]] = self._broker_reading(
             "cluster", lambda: read_server(plan, "cluster", [])
         )
-        self.clocks = self._reading("clocks", lambda: servers.measure_clock_skews(plan))
+        self.store_servers = self._reading("store_servers", lambda: servers.read_store_servers(plan))
 
     def _define_worker_readings(self, plan: Plan, load: Callable[[], Celery]) -> None:
         self.app = self._reading("app", load)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
-from celeriac.doctor.readings.servers import ClockSkew
 from celeriac.observe.heartbeat import heartbeats_folder, read_worker_health
 from celeriac.observe.vitals import Vitals
 from celeriac.plan import Plan
@@ -19,6 +18,14 @@ if TYPE_CHECKING:
 _REPLY_TIMEOUT_S = 1.5
 #: The vitals in an older heartbeat come from a worker whose event loop is blocked, and may be outdated.
 _MAX_HEARTBEAT_AGE_S = 10.0
+
+
+class ClockSkew(msgspec.Struct, frozen=True, kw_only=True):
+    """The offset of a worker's clock, which is `ahead_s` ahead of this host's, plus or minus `unsure_s`."""
+
+    at: str
+    ahead_s: float
+    unsure_s: float
 
 
 class WorkerReadings(NamedTuple):

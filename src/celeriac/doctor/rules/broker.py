@@ -34,7 +34,7 @@ _REFUSALS = {
     ),
 }
 #: A deployment needs spare connections, because old and new processes overlap.
-_CROWDED_SHARE = 0.8
+CROWDED_SHARE = 0.8
 
 
 @rule(code="DOC-101", name="broker-away", level="trouble", reads=("broker",), needs_plan=False)
@@ -169,7 +169,7 @@ def check_redis_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
     server = snapshot.server.result()
     if server is None or not server.max_clients:
         return
-    if server.clients < _CROWDED_SHARE * server.max_clients:
+    if server.clients < CROWDED_SHARE * server.max_clients:
         return
     message = f"{server.clients} of {server.max_clients} connections are in use"
     if server.refused_clients:

@@ -155,7 +155,7 @@ def check_postgres_read_only(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
 @rule(code="DOC-117", name="postgres-connections", level="advice", reads=("postgres",))
 def check_postgres_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
-    """PostgreSQL has too few connections.
+    """The broker's PostgreSQL server has too few connections.
 
     Senders and workers may be unable to connect.
 

@@ -14,6 +14,7 @@ from celeriac.doctor.finding import (
     rule,
 )
 from celeriac.doctor.readings.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
+from celeriac.doctor.rules.broker import CROWDED_SHARE
 from celeriac.plan.postgres import store_url_in_broker_database
 from celeriac.plan.stores import Store, StoreName, stores_of
 from celeriac.units import format_elapsed_seconds
@@ -84,7 +85,34 @@ def check_other_stores_reachable(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield _outage_finding(store, reason)
 
 
-@rule(code="DOC-404", name="clock-skew", level="advice", reads=("clocks", "server"), needs_plan=False)
+@rule(code="DOC-407", name="store-connections", level="advice", reads=("store_servers",), needs_plan=False)
+def check_store_connections(snapshot: SystemSnapshot) -> Iterator[Finding]:
+    """The server of the results, the records or the coordination store is close to its limit of clients.
+
+    At the limit, further senders and workers cannot connect.
+
+    At least 80% of its connections are in use, including this check. Redis reports its limit since version 7. DOC-117
+    and DOC-127 cover the broker's server.
+    """
+    servers = {_address_of(server.url): server for server in snapshot.store_servers.result()}
+    servers.pop(_address_of(snapshot.plan.broker), None)
+    for server in servers.values():
+        if server.max_connections and server.connections >= CROWDED_SHARE * server.max_connections:
+            yield Finding(
+                at=format_url_without_secrets(server.url),
+                message=f"{server.connections} of {server.max_connections} connections are in use",
+                fix="raise PostgreSQL's max_connections or Redis's maxclients, or run fewer processes",
+                facts={"in_use": server.connections, "max_connections": server.max_connections},
+            )
+
+
+def _address_of(url: str) -> str:
+    """Return the hosts and ports in a URL, or all of it if it names a socket."""
+    without_user = url.partition("://")[2].rpartition("@")[2]
+    return without_user.partition("/")[0] or url
+
+
+@rule(code="DOC-404", name="clock-skew", level="advice", reads=("store_servers", "server"), needs_plan=False)
 def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A server's clock differs from this host's by more than one second.
 
@@ -92,7 +120,10 @@ def check_clock_skew(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Leases do not.
     """
-    skews = {skew.at: (skew.ahead_s, skew.unsure_s) for skew in snapshot.clocks.result()}
+    skews = {
+        format_url_without_secrets(store.url): (store.ahead_s, store.unsure_s)
+        for store in snapshot.store_servers.result()
+    }
     server = snapshot.server.result()
     if server is not None:
         skews[format_url_without_secrets(snapshot.plan.broker)] = (server.ahead_s, server.unsure_s)
