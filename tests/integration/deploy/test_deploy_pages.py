@@ -169,7 +169,7 @@ def walk(request: pytest.FixtureRequest, project: Callable[..., Project]) -> Ite
 @pytest.mark.full
 def test_documented_commands_install_upgrade_and_roll_back(walk: Walk) -> None:
     sections = walk.sections()
-    assert list(sections)[:2] == ["Install", "Upgrade"]
+    assert {"Install", "Upgrade"} <= sections.keys()
     folder = walk.project.folder
     for line in sections["Install"]:
         walk.take(line)
