@@ -10,12 +10,14 @@ from typing import Any
 
 from celery import Celery, states
 from celery.backends.base import DisabledBackend
+from celery.exceptions import BackendGetMetaError
 from kombu.exceptions import ChannelError
 
 from celeriac.compat.python import cached_property
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.permits import PermitStore
+from celeriac.errors import ResultsUnavailable
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.interventions.overrides import PauseAndOverrideCache
 from celeriac.flow.key_names import StoreKeyNames
@@ -183,7 +185,13 @@ class FlowContext:
             return str(states.PENDING)
 
         def read_state() -> str:
-            return str(self.app.backend.get_state(task_id))
+            try:
+                return str(self.app.backend.get_state(task_id))
+            except BackendGetMetaError as error:
+                # A worker requeues a task after this cause. It would take Celery's error for the task's own failure.
+                if isinstance(error.__cause__, ResultsUnavailable):
+                    raise error.__cause__ from None
+                raise
 
         # Other backends than Celeriac's do not observe a sender's deadline.
         timeout_s = math.inf if self.store_is_sqlite_file else time_left_s()
