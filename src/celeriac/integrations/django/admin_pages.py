@@ -237,9 +237,11 @@ class RecordsChangeList(ChangeList):
     def get_results(self, request: HttpRequest) -> None:
         """Load the current page, and attach the user's privacy rules to each row."""
         super().get_results(request)
-        for row in self.result_list:
+        rows = list(self.result_list)
+        for row in rows:
             row.privacy = self.privacy
-        self.show_admin_actions = self.result_count > 0
+        # A row can arrive after the count. Django's script fails if it has no bar of actions.
+        self.show_admin_actions = bool(rows)
         if not self.query and not self.has_active_filters:
             # Otherwise the search box would offer "Show all" although nothing is filtered.
             self.full_result_count = self.result_count
