@@ -65,9 +65,9 @@ LEADS = "now leading the schedules"
 SLOTS_OF_LOW = 4
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def laptop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Assistant]:
-    """A copy on the embedded broker."""
+    """A copy on the embedded broker. It is not shared, because `doctor` would report what earlier tests have left."""
     made = new_assistant(tmp_path_factory.mktemp("laptop") / "assistant", LOG_FORMAT="json")
     yield made
     made.close()
