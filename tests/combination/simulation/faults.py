@@ -301,6 +301,9 @@ def _intercept_sqlite() -> None:
                 if self.total_changes == self.committed_changes:
                     return commit()
                 self.committed_changes = self.total_changes
+                # kombu's global pool can lend a stock sender the connection of another simulated process.
+                if roll_back not in SCHEDULER.process.cleanups:
+                    SCHEDULER.process.cleanups.append(roll_back)
                 try:
                     return INJECTOR.hand_off(store, commit, _sqlite_error)
                 except sqlite3.OperationalError:

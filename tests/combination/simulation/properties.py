@@ -469,7 +469,14 @@ def check_streams(history: History, seen: Observation, read: Callable[[str], lis
                 for at, other in enumerate(history.runs)
                 if other.task_id == run.task_id and other.calls[0].send.resumes
             ]
-            if told not in ([f"first {at}", f"last {number}", run.outcome] for at in (number, *resumed)):
+            expected = [[f"first {at}", f"last {number}", run.outcome] for at in (number, *resumed)]
+            # A late copy can run after a success without replacing the stream.
+            expected += (
+                [f"first {at}", f"last {at}", "succeeded"]
+                for at, other in enumerate(history.runs)
+                if other.task_id == run.task_id and other.outcome == run.outcome == "succeeded"
+            )
+            if told not in expected:
                 yield f"stream: {run} has {run.outcome} in run {number}, but its reader got {told}."
 
 
