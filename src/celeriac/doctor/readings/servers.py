@@ -59,11 +59,11 @@ def read_store_servers(plan: Plan) -> list[StoreServer]:
 
 
 def _read_redis(url: str) -> StoreServer:
-    from redis import ResponseError  # noqa: PLC0415 - optional dependency
-
     from celeriac.stores.redis import open_redis  # noqa: PLC0415 - optional dependency
 
     with open_redis(url) as client:
+        from redis import ResponseError  # noqa: PLC0415 - `open_redis` explains a missing package
+
         # This connects first, so that connecting is not timed.
         try:
             clients = client.info("clients")
