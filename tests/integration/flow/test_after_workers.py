@@ -230,3 +230,18 @@ def test_invalid_arguments_are_rejected_before_sending(tasks):
     }.items():
         with pytest.raises(AppError, match=code):
             call()
+
+
+@pytest.mark.parametrize("executor", ["processes", "threads"])
+def test_exiting_worker_reports_the_outcomes_that_only_it_knows(tmp_path, executor, eventually):
+    stores = {name: f"sqlite:///{name}.db" for name in ("broker", "results", "coordination")}
+    plan = PLAN.format(**stores, executor=executor)
+    with closing(Project(tmp_path, plan=plan, tasks=TASKS, environ={})) as shop, client_tasks(shop) as tasks:
+        (shop.folder / "a").touch()
+        quiet = tasks["quiet"].delay("a")
+        worker = shop.start_celeriac("worker", "web")
+        eventually(lambda: runs(shop) == ["a"], within=60)
+        dependent = tasks["note"].apply_async(("b",), after=quiet)
+        worker.stop()
+        shop.start_celeriac("worker", "web")
+        assert dependent.get(timeout=60) == "b"

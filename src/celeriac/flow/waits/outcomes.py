@@ -6,9 +6,9 @@ import math
 import time
 from collections import deque
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from celery import states
+from celery import signals, states
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.buffer import BUFFER
@@ -17,6 +17,7 @@ from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
+from celeriac.system.deadlines import call_with_timeout
 from celeriac.system.loops import BackgroundLoop
 
 #: A task without a stored result can finish just before its dependent is sent. It is reported again at these ages.
@@ -25,6 +26,7 @@ _BATCH_DELAY_S = 0.02
 _IDLE_DELAY_S = 1.0
 _UNSTORED_DELAY_S = 3.0
 _MAX_REMEMBERED = 50_000
+_EXIT_WAIT_S = 2.0
 
 
 class _TaskOutcome(NamedTuple):
@@ -80,6 +82,8 @@ class TaskOutcomeRecorder:
             self._unstored_at = time.monotonic()
         if not self._loop.is_running:
             self._loop.start()
+            signals.worker_process_shutdown.connect(self._report_before_exit)
+            signals.worker_shutdown.connect(self._report_before_exit)
         elif self._is_idle:
             self._is_idle = False
             self._loop.wake()
@@ -92,6 +96,24 @@ class TaskOutcomeRecorder:
                     self._dependencies.record_outcomes_and_release_dependents(dict.fromkeys(task_ids, state))
                 )
             except Exception as error:  # The background report is the second chance.
+                emit("flow", "flow.sweep_failed", error=str(error))
+
+    def _report_before_exit(self, **_: Any) -> None:
+        """Report the outcomes that only this process knows. The sweeper finds a stored result by itself."""
+
+        def report() -> None:
+            self._loop.stop(_EXIT_WAIT_S)  # An iteration holds the outcomes that it is reporting.
+            remembered = [outcome for stage in reversed(self._stages) for outcome in stage.copy()]
+            unstored = {outcome.task_id: outcome.state for outcome in remembered if not outcome.has_result}
+            self._overrides.refresh()  # The first dependent may have been sent since the last read.
+            if self._overrides.outcomes_are_tracked:
+                handoffs = self._dependencies.record_outcomes_and_release_dependents(unstored)
+                self._dispatcher.publish_released_tasks(handoffs)
+
+        if time.monotonic() - self._unstored_at < _REPEAT_AT_S[-1]:
+            try:
+                call_with_timeout(report, _EXIT_WAIT_S)
+            except Exception as error:  # The result backend is involved too.
                 emit("flow", "flow.sweep_failed", error=str(error))
 
     def _record_collected_outcomes(self) -> float:
