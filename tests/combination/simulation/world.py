@@ -435,7 +435,12 @@ class World:
 
     def _can_be_awaited(self, call: Call) -> bool:
         may_be_reused = call.send.form in CHOSEN_IDS and self._scenario.has(*REUSES)
-        return call.status == "accepted" and not (call.is_dropped or may_be_reused)
+        if call.status != "accepted" or call.is_dropped or may_be_reused:
+            return False
+        # A command that ends a call forgets its outcome. The dependent then waits for 30 days, unless the
+        # pending tasks can be searched.
+        is_opaque = self._scenario.has("encryption", "compression", "opaque broker")
+        return not (call.is_targeted and is_opaque and self._scenario.has("ignore_result"))
 
     def _find_reusable_call(self, send: Send) -> Call | None:
         """Return the call whose id a send reuses. The id of a revoked call stays revoked for hours."""
@@ -466,8 +471,8 @@ class World:
         duration_s = FINISH_WITHIN_S / 2 if is_stored else 4.0
         call.id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
         call.returned_at = SCHEDULER.now
-        if call.send.form == "deleted schedule" and self.history.faults:
-            return  # The relay applies one change at a time, so the deletion can come too late.
+        if call.send.form == "deleted schedule" and (self.history.faults or call.send.is_distant):
+            return  # The relay applies one change at a time, so a slow one can delete the schedule too late.
         call.status = "accepted" if call.id else "rejected"
         if bool(call.id) != is_stored:
             self.history.violations.append(f"schedule: the {call.send.form} of {call} has sent {call.id}.")
