@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -14,10 +14,11 @@ import psycopg
 import pytest
 from redis import Redis
 
+import celeriac
 from applications.inline_shop import MakeShop, Shop
 from celeriac import NotSent, Policy, Queue, send_many
 from celeriac.coordination.sql.permits import SqlPermitStore
-from celeriac.errors import BrokerUnavailable, QueueFull
+from celeriac.errors import BrokerUnavailable, CoordinationUnavailable, QueueFull
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.permits.releases import PermitReleaser
@@ -26,6 +27,8 @@ from celeriac.plan import Sending, SharedLimit, Spool
 from celeriac.publish import publisher
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
+from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
+from celeriac.publish.outbox.store import Outbox
 from celeriac.stores.postgres_connection import AutocommitConnection
 from celeriac.transports.postgres.parking import GatedSender
 from celeriac.transports.redis.envelope import sent_time_from_tag
@@ -442,3 +445,51 @@ def test_a_large_task_is_published_outside_the_release(make_shop: MakeShop) -> N
     with patch.object(shop.flow.context, "publish", wraps=shop.flow.context.publish) as hand_off:
         assert steps(shop) == [[value] for value in values]
     assert hand_off.call_count == 1
+
+
+ORDERED = Policy(concurrency=1, ordered=True)
+BROKEN_CONNECTION = CoordinationUnavailable("COORD-010", "the connection was reset")
+
+
+@pytest.mark.parametrize(
+    ("route", "request_name", "loses_reply"),
+    [
+        ("hand-off", "reserve_permits", False),
+        ("hand-off", "reserve_permits", True),
+        ("hand-off", "park_tasks", False),
+        ("hand-off", "park_tasks", True),
+        ("transaction", "lock_gates", False),
+    ],
+)
+def test_an_ordered_call_keeps_its_place_after_one_broken_connection(
+    make_shop: MakeShop, request_name: str, loses_reply: bool
+) -> None:
+    shop = make_shop(ORDERED)
+    ids = [shop.a.delay(0).id]
+    permits = type(shop.flow.store.permits)
+    with failing(permits, request_name, BROKEN_CONNECTION, spared=range(1, 9), loses_reply=loses_reply):
+        ids.append(shop.a.delay(1).id)
+    ids.append(shop.a.delay(2).id)
+    assert shop.blocked() == ids[1:]
+    assert len(take_all(shop.app)) == 1
+
+
+@transaction_only
+def test_an_ordered_call_stays_in_the_outbox_while_its_limit_cannot_be_locked(
+    make_shop: MakeShop, postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(OutboxRelay, "wake", lambda *_, **__: None)
+    monkeypatch.setattr(OutboxRelay, "wake_when_transaction_ends", lambda *_: None)
+    shop = make_shop(ORDERED, None)
+    sender = make_stored_message_sender(shop.app)
+    with closing(Outbox(shop.plan)) as outbox:
+        outbox.create_managed_table()
+        with psycopg.connect(postgres_url) as connection, celeriac.outbox(connection):
+            ids = send(shop, 3)
+            plain = shop.b.delay(0)
+        with failing(SqlPermitStore, "lock_gates", BROKEN_CONNECTION):
+            _, has_waiting_rows = drain_outbox(outbox, sender)
+        assert has_waiting_rows
+        assert shop.take_queued() == [plain.id]
+        assert drain_outbox(outbox, sender) == (3, False)
+    assert (shop.take_queued(), shop.blocked()) == (ids[:1], ids[1:])

@@ -458,12 +458,14 @@ class TransactionGate(NamedTuple):
     Attributes:
         headers: The message's headers once it has passed them.
         encode: Returns the message's stored form with a given ticket.
+        can_wait: Whether the send must fail if the limits cannot be applied, instead of leaving them to the worker.
     """
 
     store: TransactionalPermitStore
     limits: Sequence[GateLimit]
     headers: Mapping[str, Any]
     encode: Callable[[str], bytes]
+    can_wait: bool = False
 
 
 class GateTransaction(Protocol):

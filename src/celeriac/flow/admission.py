@@ -325,7 +325,7 @@ class FlowAdmission:
         full = self._full_limits if time.monotonic() < self._full_until else ()
         was_skipping = self._runner.is_skipping
         try:
-            routing = self._run_before_publishing(reserve_in_store, publication.give_up_at, len(messages))
+            routing = self._take_place(reserve_in_store, messages, publication.give_up_at)
         except CoordinationError as error:
             _report_outage(messages, error)
             self._raise_if_order_can_wait(messages, error)
@@ -335,11 +335,27 @@ class FlowAdmission:
             message.headers.update(copy.headers)
         return routing
 
+    def _take_place(
+        self, operation: Callable[[], T], messages: Sequence[TaskMessage], give_up_at: float
+    ) -> T:
+        """Run an operation that puts messages in line, and repeat it once for an `ordered` call.
+
+        Such a call would otherwise go to the broker without a place after one broken connection, and later calls
+        could overtake it. If the first attempt has taken effect, the second is like a relay's repeated send.
+        """
+        try:
+            return self._run_before_publishing(operation, give_up_at, len(messages))
+        except CoordinationError:
+            if self._runner.is_skipping or not self._has_ordered_call(messages):
+                raise
+        return self._run_before_publishing(operation, give_up_at, len(messages))
+
     def _raise_if_order_can_wait(self, messages: Sequence[TaskMessage], error: CoordinationError) -> None:
-        if CAN_WAIT.get() and any(
-            self._context.policy_for_task(message.name).ordered for message in messages
-        ):
+        if CAN_WAIT.get() and self._has_ordered_call(messages):
             raise error
+
+    def _has_ordered_call(self, messages: Sequence[TaskMessage]) -> bool:
+        return any(self._context.policy_for_task(message.name).ordered for message in messages)
 
     def _publish_without_reservations(
         self, messages: Sequence[TaskMessage], publication: Publication, *, is_in_doubt: bool
@@ -372,7 +388,7 @@ class FlowAdmission:
         was_skipping = self._runner.is_skipping
         try:
             with allow_for_size(body_bytes(messages)):
-                handoffs = self._run_before_publishing(park, publication.give_up_at, len(blocked))
+                handoffs = self._take_place(park, messages, publication.give_up_at)
         except CoordinationError as error:
             _report_outage(messages, error)
             self._raise_if_order_can_wait(messages, error)

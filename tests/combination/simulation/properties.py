@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
-from simulation.history import Call, History, Observation, Run
+from simulation.history import Call, History, Observation, Run, Strike
 from simulation.scenario import (
     CANVASES,
     CHOSEN_IDS,
@@ -530,18 +530,25 @@ def _ordered_route(history: History, call: Call) -> str | None:
         if is_received_in_order and call.runs[0].started_at < history.first_fault_at:
             return "stock"
         return None
-    if was_sent_during_fault(history, call):
+    kinds = [strike.kind for strike in _strikes_during_send(history, call)]
+    is_single_failure = kinds in (["lost request"], ["lost reply"])
+    if kinds and not (is_single_failure and history.scenario.has("ordered")):
         return None
     return "direct"
 
 
 def was_sent_during_fault(history: History, call: Call) -> bool:
     """Return whether a call's sender may have missed the coordination store, or published it twice."""
-    return any(
-        strike.since <= call.returned_at and call.sent_at <= strike.until
+    return bool(_strikes_during_send(history, call))
+
+
+def _strikes_during_send(history: History, call: Call) -> list[Strike]:
+    return [
+        strike
         for strike in history.strikes
+        if strike.since <= call.returned_at and call.sent_at <= strike.until
         if strike.store in ("broker", "coordination") and not strike.role.startswith("worker")
-    )
+    ]
 
 
 def _endings(history: History) -> tuple[str, ...]:

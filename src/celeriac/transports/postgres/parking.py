@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.errors import BrokerError, CoordinationError
+from celeriac.errors import BrokerError, CoordinationError, CoordinationUnavailable
 from celeriac.events import emit
 from celeriac.system.deadlines import deadline, size_allowance_s, time_left_s
 from celeriac.transports.postgres.errors import unavailable_error
@@ -16,11 +16,13 @@ from celeriac.transports.postgres.rows import EncodedMessage, SendRequest, to_js
 from celeriac.transports.postgres.schema import NOW
 
 if TYPE_CHECKING:
-    from celeriac.coordination.permits import SharedTransaction, TransactionGate
+    from celeriac.coordination.permits import GateTransaction, SharedTransaction, TransactionGate
     from celeriac.transports.postgres.database import BrokerDatabase
 
 #: After a timeout, sends leave their limits to the workers for this long.
 _SKIP_S = 2.0
+#: A task that is queued without its gate can be overtaken, so one broken connection must not cause that.
+_ATTEMPTS = 2
 _COUNT_RECEIPTS = "SELECT count(*) FROM {schema}.celeriac_receipts WHERE key = $1::uuid"
 _USE_KEYS = f"""
 WITH used AS (
@@ -60,36 +62,61 @@ class GatedSender:
 
         Raises:
             BrokerUnavailable: If the commit was not confirmed.
+            CoordinationError: Instead of returning None, if a message can wait for its gate.
         """
+        can_wait = any(gate.can_wait for gate in gates.values())
         if time.monotonic() < self._skip_until:
+            if can_wait:
+                raise CoordinationUnavailable(
+                    "COORD-010",
+                    "the coordination store is unavailable: a limit could not be locked in time.",
+                    fix="check the server, or raise [sending].deadline",
+                )
             return None
         database = self._database
         if database.url.schema not in database.pool.broker_schemas:
             database.has_tables(create=True)
         index, gate = next(iter(gates.items()))
-        task = batch[index][0].task
         # A stalled process can keep a limit locked, and the plain send then needs the rest of the time.
         timeout_s = (time_left_s(3 * database.options.socket_timeout) + size_allowance_s()) / 2
         ends_at = time.monotonic() + timeout_s
-        session: SharedTransaction | None = None
-        try:
-            with deadline(timeout_s), gate.store.lock_gates(gates.values()) as transaction:
-                session = transaction.session
-                if earlier_receipt is None or not self._is_stored(session, earlier_receipt):
-                    new = self._drop_duplicates(session, batch, gates)
-                    parked = transaction.reserve_or_park({at: gates[at] for at in gates if at in new})
-                    batch = [message for at, message in new.items() if at not in parked]
-                read_reply = database.add_to_transaction(session, *build(batch))
-                if may_be_full and "full" in msgspec.json.decode(read_reply()):
-                    session.roll_back()
-        except (CoordinationError, BrokerError) as error:
-            if session is not None and session.may_have_committed:
-                raise unavailable_error("it has not confirmed a commit", database.url) from error
-            if time.monotonic() >= ends_at:
+        for _ in range(_ATTEMPTS):
+            session: SharedTransaction | None = None
+            try:
+                with deadline(timeout_s), gate.store.lock_gates(gates.values()) as transaction:
+                    session = transaction.session
+                    queued = self._reserve_or_park(transaction, batch, gates, earlier_receipt)
+                    read_reply = database.add_to_transaction(session, *build(queued))
+                    if may_be_full and "full" in msgspec.json.decode(read_reply()):
+                        session.roll_back()
+            except (CoordinationError, BrokerError) as error:
+                if session is not None and session.may_have_committed:
+                    raise unavailable_error("it has not confirmed a commit", database.url) from error
+                failure = error
+            else:
+                return read_reply(), queued
+            timeout_s = ends_at - time.monotonic()
+            if timeout_s <= 0:
                 self._skip_until = time.monotonic() + _SKIP_S
-            emit("flow", "limit.blind", task=task, error=error.message)
-            return None
-        return read_reply(), batch
+                break
+        emit("flow", "limit.blind", task=batch[index][0].task, error=failure.message)
+        if can_wait and isinstance(failure, CoordinationError):
+            raise failure
+        return None
+
+    def _reserve_or_park(
+        self,
+        transaction: GateTransaction,
+        batch: list[EncodedMessage],
+        gates: Mapping[int, TransactionGate],
+        earlier_receipt: str | None,
+    ) -> list[EncodedMessage]:
+        """Apply the gates, and return the messages that must be queued."""
+        if earlier_receipt is not None and self._is_stored(transaction.session, earlier_receipt):
+            return batch  # The broker recognizes the receipt, and queues nothing.
+        new = self._drop_duplicates(transaction.session, batch, gates)
+        parked = transaction.reserve_or_park({at: gates[at] for at in gates if at in new})
+        return [message for at, message in new.items() if at not in parked]
 
     def _is_stored(self, session: SharedTransaction, receipt: str) -> bool:
         # An earlier attempt has ended by now, because it has locked the same limits.
