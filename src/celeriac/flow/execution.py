@@ -128,8 +128,11 @@ class TaskRunLimitEnforcer:
         refusal: NotNow | None = None
         try:
             self._join_line(run)
+            if is_unique and expires_in == timedelta():
+                # An expired message cannot be parked, so an outdated one must not reach anything that blocks it.
+                self._unique.raise_if_superseded(message, starts=False)
             self._raise_if_waiting_or_paused(run)
-            if is_unique and _must_check_for_newer_call_first(run):
+            if is_unique and _may_waste_rate_if_outdated(policy):
                 self._unique.raise_if_superseded(message, starts=False)
             self._acquire_permits(run, held)
             self._raise_if_share_is_exceeded(run)
@@ -358,12 +361,9 @@ def _new_run_id(run: _RunAttempt, limit: PermitQueueSpec) -> str:
     return new_run_id()
 
 
-def _must_check_for_newer_call_first(run: _RunAttempt) -> bool:
-    """Return whether an outdated message would use up a rate, or could not be parked because it has expired."""
-    if run.expires_in == timedelta():
-        return True
-    is_replaceable = duplicate_rule_from_policy(run.policy).on_conflict == "replace"
-    return is_replaceable and bool(run.policy.rate or run.policy.rates or run.policy.limit)
+def _may_waste_rate_if_outdated(policy: Policy) -> bool:
+    is_replaceable = duplicate_rule_from_policy(policy).on_conflict == "replace"
+    return is_replaceable and bool(policy.rate or policy.rates or policy.limit)
 
 
 def _is_requeued_after(error: BaseException) -> bool:
