@@ -46,38 +46,8 @@ class Difference(NamedTuple):
     reason: str
 
 
-_VIOLATION = "test_each_violation_is_reported_alone_with_its_location"
-_TIME_LIMIT = Difference(
-    "'warning' == 'error'", "A time limit that the executor cannot enforce no longer makes a plan invalid."
-)
-_PRIVATE_MODULE = Difference(
-    "cannot import name 'cold_shutdown'", "Its tasks module changes a private module, which no longer exists."
-)
-
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
-EXPECTED = {
-    f"{_VIOLATION}[threads keep no hard limit]": _TIME_LIMIT,
-    f"{_VIOLATION}[eventlet keeps no hard limit]": _TIME_LIMIT,
-    f"{_VIOLATION}[the profile's threads keep no hard limit]": _TIME_LIMIT,
-    f"{_VIOLATION}[gevent keeps no soft limit]": _TIME_LIMIT,
-    f"{_VIOLATION}[a policy's limit can be kept]": _TIME_LIMIT,
-    f"{_VIOLATION}[slots are fixed or scaled]": Difference(
-        "PLAN-035", "A pool can now have both concurrency and autoscale."
-    ),
-    "test_a_fix_gives_the_nearest_known_name": Difference(
-        "or remove it", "The advice for a nearly right key is reworded, and no longer suggests removing it."
-    ),
-    "test_cold_shutdown_waits_for_an_event_that_a_frozen_broker_delays": _PRIVATE_MODULE,
-    "test_cold_shutdown_does_not_wait_for_a_lock_forever": _PRIVATE_MODULE,
-    "test_task_that_cannot_be_interrupted_finishes_during_a_cold_shutdown": Difference(
-        "because its worker must exit",
-        "Its task waits for a patched Request.cancel, which is no longer called if the pool cannot stop the task.",
-    ),
-    "test_the_demo_runs_on_redis_and_postgres": Difference(
-        'relation "letters" does not exist',
-        "After the demo, it reads a private table, which a new database has in the schema celeriac.",
-    ),
-}
+EXPECTED: dict[str, Difference] = {}
 
 
 @pytest.hookimpl(wrapper=True)
