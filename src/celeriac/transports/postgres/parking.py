@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.errors import BrokerError, CoordinationError, CoordinationUnavailable
+from celeriac.errors import BrokerError, CoordinationError
 from celeriac.events import emit
 from celeriac.system.deadlines import deadline, size_allowance_s, time_left_s
 from celeriac.transports.postgres.errors import unavailable_error
@@ -39,6 +39,7 @@ class GatedSender:
     def __init__(self, database: BrokerDatabase) -> None:
         self._database = database
         self._skip_until = 0.0
+        self._last_timeout: Exception | None = None
 
     def send(
         self,
@@ -66,12 +67,8 @@ class GatedSender:
         """
         can_wait = any(gate.can_wait for gate in gates.values())
         if time.monotonic() < self._skip_until:
-            if can_wait:
-                raise CoordinationUnavailable(
-                    "COORD-010",
-                    "the coordination store is unavailable: a limit could not be locked in time.",
-                    fix="check the server, or raise [sending].deadline",
-                )
+            if can_wait and isinstance(self._last_timeout, CoordinationError):
+                raise self._last_timeout.with_traceback(None)
             return None
         database = self._database
         if database.url.schema not in database.pool.broker_schemas:
@@ -98,6 +95,7 @@ class GatedSender:
             timeout_s = ends_at - time.monotonic()
             if timeout_s <= 0:
                 self._skip_until = time.monotonic() + _SKIP_S
+                self._last_timeout = failure
                 break
         emit("flow", "limit.blind", task=batch[index][0].task, error=failure.message)
         if can_wait and isinstance(failure, CoordinationError):
