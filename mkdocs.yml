@@ -23,132 +23,129 @@ nav:
   - Start:
       - Overview: README.md
       - Contents: docs/index.md
-      - docs/getting-started.md
-      - docs/concepts.md
-      - docs/adopt.md
-      - docs/why.md
-      - docs/systems.md
-      - docs/how-to/templates.md
-      - docs/how-to/tutorial.md
+      - Getting started: docs/getting-started.md
+      - Concepts and glossary: docs/concepts.md
+      - Adopt an existing Celery project: docs/adopt.md
+      - Why not plain Celery?: docs/why.md
+      - Example projects: docs/systems.md
+      - Project templates: docs/how-to/templates.md
+      - Guided tour: docs/how-to/tutorial.md
   - Write tasks:
-      - docs/how-to/tasks.md
-      - docs/how-to/retries.md
-      - docs/how-to/resumable-tasks.md
-      - docs/how-to/async-tasks.md
-      - docs/how-to/hooks.md
-      - docs/how-to/process-setup.md
-      - docs/how-to/models.md
-      - docs/how-to/results.md
-      - docs/how-to/streams.md
-      - docs/how-to/testing.md
-      - docs/how-to/debug.md
+      - Define a task: docs/how-to/tasks.md
+      - Retries: docs/how-to/retries.md
+      - Resumable tasks: docs/how-to/resumable-tasks.md
+      - async def tasks: docs/how-to/async-tasks.md
+      - Task hooks: docs/how-to/hooks.md
+      - Process setup: docs/how-to/process-setup.md
+      - Machine-learning models: docs/how-to/models.md
+      - Results and progress: docs/how-to/results.md
+      - Streaming output: docs/how-to/streams.md
+      - Testing: docs/how-to/testing.md
+      - Debugging: docs/how-to/debug.md
   - Send tasks:
-      - docs/how-to/sending.md
-      - docs/how-to/routing.md
-      - docs/how-to/send-many.md
-      - docs/how-to/other-languages.md
-      - docs/how-to/outbox.md
-      - docs/how-to/full-queues.md
-      - docs/how-to/pickle.md
-      - docs/how-to/schedules.md
-      - docs/how-to/stored-schedules.md
-      - docs/how-to/existing-schedules.md
+      - Send a task: docs/how-to/sending.md
+      - Routing and priorities: docs/how-to/routing.md
+      - Many tasks at once: docs/how-to/send-many.md
+      - Sending from other languages: docs/how-to/other-languages.md
+      - Transactional outbox: docs/how-to/outbox.md
+      - Queue length limits: docs/how-to/full-queues.md
+      - Python objects: docs/how-to/pickle.md
+      - Large values: docs/how-to/large-values.md
+      - Periodic tasks: docs/how-to/schedules.md
+      - Schedules created at run time: docs/how-to/stored-schedules.md
+      - Existing schedules: docs/how-to/existing-schedules.md
   - Control when tasks run:
-      - docs/how-to/limits.md
-      - docs/how-to/rate-limits.md
-      - docs/how-to/cost-rates.md
-      - docs/how-to/unique-tasks.md
-      - docs/how-to/debounce.md
-      - docs/how-to/batches.md
-      - docs/how-to/large-values.md
-      - docs/how-to/circuit-breakers.md
+      - Choose a limit: docs/how-to/choose-a-limit.md
+      - Concurrency limits: docs/how-to/limits.md
+      - Rate limits: docs/how-to/rate-limits.md
+      - Unique tasks and debouncing: docs/how-to/unique-tasks.md
+      - Batches: docs/how-to/batches.md
+      - Circuit breakers: docs/how-to/circuit-breakers.md
   - Web frameworks:
-      - docs/how-to/django.md
-      - docs/how-to/flask.md
-      - docs/how-to/fastapi.md
+      - Django: docs/how-to/django.md
+      - Flask: docs/how-to/flask.md
+      - FastAPI: docs/how-to/fastapi.md
   - Set up a broker:
-      - docs/how-to/brokers.md
-      - docs/how-to/postgresql.md
-      - docs/how-to/redis.md
-      - docs/how-to/redis-cluster.md
-      - docs/how-to/rabbitmq.md
-      - docs/how-to/sqs.md
-      - docs/how-to/fallback-broker.md
-      - docs/how-to/move-broker.md
+      - Choose a broker: docs/how-to/brokers.md
+      - PostgreSQL: docs/how-to/postgresql.md
+      - Redis: docs/how-to/redis.md
+      - Redis Cluster: docs/how-to/redis-cluster.md
+      - RabbitMQ: docs/how-to/rabbitmq.md
+      - Amazon SQS: docs/how-to/sqs.md
+      - Fallback brokers: docs/how-to/fallback-broker.md
+      - Move to another broker: docs/how-to/move-broker.md
   - Run and scale workers:
-      - docs/how-to/workers.md
-      - docs/how-to/probes.md
-      - docs/how-to/autoscaling.md
-      - docs/how-to/keda.md
+      - Run and restart workers: docs/how-to/workers.md
+      - Liveness and readiness probes: docs/how-to/probes.md
+      - Sizing and autoscaling: docs/how-to/autoscaling.md
+      - KEDA: docs/how-to/keda.md
   - Deploy:
-      - docs/production.md
-      - docs/how-to/deploy.md
-      - docs/how-to/compose.md
-      - docs/how-to/systemd.md
-      - docs/how-to/kubernetes.md
-      - docs/how-to/helm.md
-      - docs/how-to/deploy-requirements.md
-      - docs/how-to/release-command.md
-      - docs/how-to/releases.md
-      - docs/how-to/secure-tasks.md
-      - docs/upgrading.md
+      - Go to production: docs/production.md
+      - Generate deployment files: docs/how-to/deploy.md
+      - Docker Compose: docs/how-to/compose.md
+      - systemd: docs/how-to/systemd.md
+      - Kubernetes: docs/how-to/kubernetes.md
+      - Helm: docs/how-to/helm.md
+      - Variables, files and volumes: docs/how-to/deploy-requirements.md
+      - Migrations and the web server: docs/how-to/release-command.md
+      - Check a release: docs/how-to/releases.md
+      - Encrypt and sign tasks: docs/how-to/secure-tasks.md
+      - Upgrade Celeriac: docs/upgrading.md
   - Manage tasks:
-      - docs/how-to/cancel.md
-      - docs/how-to/dead-letters.md
-      - docs/how-to/erase-data.md
-      - docs/how-to/dead-letter-handler.md
+      - Cancel, reschedule or pause: docs/how-to/cancel.md
+      - Dead letters: docs/how-to/dead-letters.md
+      - Erase one customer's data: docs/how-to/erase-data.md
   - Monitor:
-      - docs/how-to/console.md
-      - docs/how-to/console-access.md
-      - docs/how-to/monitoring.md
-      - docs/how-to/alerts.md
-      - docs/how-to/logs.md
-      - docs/how-to/request-id.md
-      - docs/how-to/tracing.md
-      - docs/how-to/flower.md
+      - The web console and its API: docs/how-to/console.md
+      - Console access: docs/how-to/console-access.md
+      - Prometheus metrics: docs/how-to/monitoring.md
+      - Alerts and dashboards: docs/how-to/alerts.md
+      - Logging: docs/how-to/logs.md
+      - Request ids: docs/how-to/request-id.md
+      - OpenTelemetry, Sentry and Datadog: docs/how-to/tracing.md
+      - Flower: docs/how-to/flower.md
   - Troubleshoot:
-      - docs/how-to/troubleshoot.md
-      - docs/how-to/doctor.md
-      - docs/how-to/find-task.md
-      - docs/how-to/history.md
-      - docs/how-to/fast-paths.md
-      - docs/runbooks.md
+      - Find out what is wrong: docs/how-to/troubleshoot.md
+      - Check the whole system: docs/how-to/doctor.md
+      - Find and count tasks: docs/how-to/find-task.md
+      - Search the task history: docs/how-to/history.md
+      - Turn off the fast paths: docs/how-to/fast-paths.md
+      - Runbooks: docs/runbooks.md
   - How it works:
-      - docs/reliability.md
-      - docs/performance.md
-      - docs/tested.md
+      - Reliability: docs/reliability.md
+      - Performance: docs/performance.md
+      - What has been tested: docs/tested.md
   - Reference:
-      - docs/reference/plan.md
-      - docs/reference/cli.md
-      - docs/reference/api.md
-      - docs/reference/renamed.md
-      - docs/reference/settings.md
-      - docs/reference/sending.md
-      - docs/reference/delivery.md
-      - docs/reference/faults.md
-      - docs/reference/flow-control.md
-      - docs/reference/resumable-tasks.md
-      - docs/reference/results.md
-      - docs/reference/records.md
-      - docs/reference/retention.md
-      - docs/reference/beat.md
-      - docs/reference/postgresql.md
-      - docs/reference/redis.md
-      - docs/reference/rabbitmq.md
-      - docs/reference/sqs.md
-      - docs/reference/hosted-services.md
-      - docs/reference/executors.md
-      - docs/reference/libraries.md
-      - docs/reference/autoscaling.md
-      - docs/reference/deployment.md
-      - docs/reference/security.md
-      - docs/reference/web-frameworks.md
-      - docs/reference/console.md
-      - docs/reference/large-systems.md
-      - docs/reference/metrics.md
-      - docs/reference/events.md
-      - docs/reference/errors.md
-      - docs/reference/doctor.md
+      - Plan: docs/reference/plan.md
+      - Commands: docs/reference/cli.md
+      - Python API: docs/reference/api.md
+      - Renamed Python names: docs/reference/renamed.md
+      - Celery settings: docs/reference/settings.md
+      - Sending: docs/reference/sending.md
+      - Delivery: docs/reference/delivery.md
+      - Faults: docs/reference/faults.md
+      - Flow control: docs/reference/flow-control.md
+      - Resumable tasks: docs/reference/resumable-tasks.md
+      - Result backends: docs/reference/results.md
+      - Dead letters and history: docs/reference/records.md
+      - Retention: docs/reference/retention.md
+      - PostgreSQL: docs/reference/postgresql.md
+      - Redis: docs/reference/redis.md
+      - RabbitMQ: docs/reference/rabbitmq.md
+      - Amazon SQS: docs/reference/sqs.md
+      - Hosted services: docs/reference/hosted-services.md
+      - Executors: docs/reference/executors.md
+      - Libraries that hook into Celery: docs/reference/libraries.md
+      - Autoscaling: docs/reference/autoscaling.md
+      - Deployment: docs/reference/deployment.md
+      - Encryption and signing: docs/reference/security.md
+      - Web framework integrations: docs/reference/web-frameworks.md
+      - The console: docs/reference/console.md
+      - Observing a large system: docs/reference/large-systems.md
+      - Metrics: docs/reference/metrics.md
+      - Log events: docs/reference/events.md
+      - Error codes: docs/reference/errors.md
+      - doctor findings: docs/reference/doctor.md
   - Project:
       - CHANGELOG.md
       - CONTRIBUTING.md
@@ -167,184 +164,9 @@ plugins:
         Production: [docs/production.md, docs/reliability.md, docs/tested.md, docs/performance.md, docs/runbooks.md, docs/upgrading.md]
         How-to guides: [docs/how-to/*.md]
         Reference: [docs/reference/*.md]
-  # Former addresses of pages and sections. Alert rules from earlier releases link to docs/runbooks/.
+  # Alert rules link to a page for each alert if `[alerts] runbooks` names a directory, as it did before 0.1.0.
   - redirects:
       redirect_maps:
-        docs/architecture.md: ARCHITECTURE.md
-        docs/getting-started.md#on-your-own-django-project: docs/how-to/tutorial.md#on-your-own-django-project
-        docs/getting-started.md#start-a-project-from-a-template: docs/how-to/templates.md
-        docs/getting-started.md#the-tutorial: docs/how-to/tutorial.md
-        docs/getting-started.md#typed-and-awaitable-calls: docs/how-to/tasks.md
-        docs/getting-started.md#use-a-server: docs/how-to/brokers.md
-        docs/how-to/brokers.md#amazon-sqs: docs/how-to/sqs.md
-        docs/how-to/brokers.md#connection-settings: docs/reference/redis.md#connection-settings
-        docs/how-to/brokers.md#fifo-queues: docs/reference/sqs.md#fifo-queues
-        docs/how-to/brokers.md#health-on-sqs: docs/reference/sqs.md#health-on-sqs
-        docs/how-to/brokers.md#hosted-redis: docs/reference/redis.md#hosted-redis
-        docs/how-to/brokers.md#move-to-another-broker: docs/how-to/move-broker.md
-        docs/how-to/brokers.md#postgresql: docs/how-to/postgresql.md
-        docs/how-to/brokers.md#purging-an-sqs-queue: docs/reference/sqs.md#purging-an-sqs-queue
-        docs/how-to/brokers.md#rabbitmq: docs/how-to/rabbitmq.md
-        docs/how-to/brokers.md#redis: docs/how-to/redis.md
-        docs/how-to/brokers.md#redis-cluster: docs/how-to/redis-cluster.md
-        docs/how-to/brokers.md#redrive-policies: docs/reference/sqs.md#redrive-policies
-        docs/how-to/brokers.md#server-configuration: docs/how-to/redis.md#configure-the-server
-        docs/how-to/brokers.md#several-brokers-in-order: docs/how-to/fallback-broker.md
-        docs/how-to/brokers.md#share-redis-with-stock-celery: docs/reference/redis.md#sharing-redis-with-stock-celery
-        docs/how-to/brokers.md#transport-options: docs/reference/redis.md#transport-options
-        docs/how-to/brokers.md#wait-for-a-replica: docs/how-to/redis.md#wait-for-a-replica
-        docs/how-to/console-api.md: docs/how-to/console.md#call-the-http-api
-        docs/how-to/console.md#coming-from-flower: docs/reference/console.md#coming-from-flower
-        docs/how-to/console.md#give-others-access: docs/how-to/console-access.md
-        docs/how-to/console.md#hidden-data: docs/reference/console.md#hidden-data
-        docs/how-to/console.md#mount-it-in-your-application: docs/how-to/console-access.md#mount-the-console-in-your-application
-        docs/how-to/console.md#see-who-fills-a-queue: docs/how-to/find-task.md#see-who-fills-a-queue
-        docs/how-to/console.md#single-sign-on: docs/how-to/console-access.md#single-sign-on
-        docs/how-to/console.md#size-your-pools: docs/how-to/autoscaling.md#get-recommended-sizes
-        docs/how-to/console.md#why-a-task-ran-again: docs/reference/console.md#why-a-task-ran-again
-        docs/how-to/count-tasks.md: docs/how-to/find-task.md#count-pending-tasks
-        docs/how-to/dead-letters.md#expected-failures: docs/how-to/retries.md#expected-failures
-        docs/how-to/dependencies.md: docs/how-to/sending.md#run-a-task-after-other-tasks-or-after-an-event
-        docs/how-to/deploy.md#compose: docs/how-to/compose.md
-        docs/how-to/deploy.md#data-that-must-outlive-a-container: docs/how-to/deploy-requirements.md#data-that-must-outlive-a-container
-        docs/how-to/deploy.md#declare-what-your-code-needs: docs/how-to/deploy-requirements.md
-        docs/how-to/deploy.md#flower-requires-a-password: docs/reference/deployment.md#flower-requires-a-password
-        docs/how-to/deploy.md#helm: docs/how-to/helm.md
-        docs/how-to/deploy.md#install-on-compose: docs/how-to/compose.md#install
-        docs/how-to/deploy.md#install-on-kubernetes: docs/how-to/kubernetes.md#install
-        docs/how-to/deploy.md#install-on-systemd: docs/how-to/systemd.md#install
-        docs/how-to/deploy.md#kubernetes: docs/how-to/kubernetes.md
-        docs/how-to/deploy.md#purge-a-queue-once-per-deployment: docs/how-to/cancel.md#purge-a-queue-at-each-deployment
-        docs/how-to/deploy.md#stop-on-compose: docs/how-to/compose.md#stop
-        docs/how-to/deploy.md#stop-on-systemd: docs/how-to/systemd.md#stop
-        docs/how-to/deploy.md#stops-and-upgrades: docs/reference/deployment.md#stops-and-upgrades
-        docs/how-to/deploy.md#systemd: docs/how-to/systemd.md
-        docs/how-to/deploy.md#upgrade-on-compose: docs/how-to/compose.md#upgrade
-        docs/how-to/deploy.md#upgrade-on-kubernetes: docs/how-to/kubernetes.md#upgrade
-        docs/how-to/deploy.md#upgrade-on-systemd: docs/how-to/systemd.md#upgrade
-        docs/how-to/deploy.md#what-has-been-tested: docs/tested.md
-        docs/how-to/discard-dead-letters.md: docs/how-to/dead-letters.md#discard-or-export
-        docs/how-to/django-admin.md: docs/how-to/django.md#manage-failed-tasks-in-the-admin
-        docs/how-to/django-tasks.md: docs/how-to/django.md#use-djangos-tasks-framework
-        docs/how-to/edit-dead-letters.md: docs/how-to/dead-letters.md#edit
-        docs/how-to/limits.md#batches: docs/how-to/batches.md
-        docs/how-to/limits.md#call-a-limited-task-inline: docs/reference/flow-control.md#inline-calls-of-a-limited-task
-        docs/how-to/limits.md#change-the-plan-while-tasks-are-waiting: docs/reference/flow-control.md#plan-changes-while-tasks-are-waiting
-        docs/how-to/limits.md#circuit-breakers: docs/how-to/circuit-breakers.md
-        docs/how-to/limits.md#debounce: docs/how-to/debounce.md
-        docs/how-to/limits.md#headers-that-keep-calls-apart: docs/reference/flow-control.md#headers-that-keep-calls-apart
-        docs/how-to/limits.md#pause: docs/how-to/cancel.md#pause
-        docs/how-to/limits.md#unique-tasks: docs/how-to/unique-tasks.md
-        docs/how-to/limits.md#where-workers-agree: docs/reference/flow-control.md#the-coordination-store
-        docs/how-to/lost-chord.md: docs/how-to/dead-letters.md#finish-a-chord-whose-tasks-were-lost
-        docs/how-to/monitoring.md#alerts: docs/how-to/alerts.md
-        docs/how-to/monitoring.md#autoscaling-data: docs/reference/autoscaling.md#which-tasks-count
-        docs/how-to/monitoring.md#flower: docs/how-to/flower.md
-        docs/how-to/monitoring.md#health-over-http: docs/how-to/probes.md#over-http
-        docs/how-to/monitoring.md#logs: docs/how-to/logs.md
-        docs/how-to/monitoring.md#traces-and-sentry: docs/how-to/tracing.md
-        docs/how-to/monitoring.md#worker-health: docs/how-to/probes.md
-        docs/how-to/mount-console.md: docs/how-to/console-access.md#mount-the-console-in-your-application
-        docs/how-to/pause.md: docs/how-to/cancel.md#pause
-        docs/how-to/postgresql-migrations.md: docs/how-to/postgresql.md#create-the-tables-yourself
-        docs/how-to/postgresql.md#connections: docs/reference/postgresql.md#connections
-        docs/how-to/postgresql.md#how-it-works: docs/reference/postgresql.md#how-it-works
-        docs/how-to/postgresql.md#keep-the-server-healthy: docs/reference/postgresql.md#keep-the-server-healthy
-        docs/how-to/postgresql.md#pgbouncer: docs/reference/postgresql.md#pgbouncer
-        docs/how-to/postgresql.md#server-settings: docs/reference/postgresql.md#server-settings
-        docs/how-to/postgresql.md#timeouts: docs/reference/postgresql.md#timeouts
-        docs/how-to/postgresql.md#transport-options: docs/reference/postgresql.md#transport-options
-        docs/how-to/purge-at-start.md: docs/how-to/cancel.md#purge-a-queue-at-each-deployment
-        docs/how-to/queue-breakdown.md: docs/how-to/find-task.md#see-who-fills-a-queue
-        docs/how-to/rabbitmq.md#delayed-tasks: docs/reference/rabbitmq.md#delayed-tasks
-        docs/how-to/rabbitmq.md#failures: docs/reference/rabbitmq.md#failures
-        docs/how-to/rabbitmq.md#monitoring: docs/reference/rabbitmq.md#monitoring
-        docs/how-to/rabbitmq.md#prefetch: docs/reference/rabbitmq.md#prefetch
-        docs/how-to/rabbitmq.md#queue-expiry-policies: docs/reference/rabbitmq.md#queue-expiry-policies
-        docs/how-to/rabbitmq.md#queue-types: docs/reference/rabbitmq.md#queue-types
-        docs/how-to/rabbitmq.md#redeliveries: docs/reference/rabbitmq.md#redeliveries
-        docs/how-to/rabbitmq.md#share-queues-with-stock-celery: docs/reference/rabbitmq.md#sharing-queues-with-stock-celery
-        docs/how-to/rabbitmq.md#tasks-that-crash-their-workers: docs/reference/rabbitmq.md#tasks-that-crash-their-workers
-        docs/how-to/rename-task.md: docs/how-to/releases.md#rename-a-task
-        docs/how-to/reschedule.md: docs/how-to/cancel.md#reschedule
-        docs/how-to/restart.md: docs/how-to/workers.md#restart-workers-without-downtime
-        docs/how-to/schedules.md#schedules-in-code-django-and-redbeat: docs/how-to/existing-schedules.md
-        docs/how-to/secure-tasks.md#formats: docs/reference/security.md#formats
-        docs/how-to/secure-tasks.md#overhead: benchmarks/README.md
-        docs/how-to/secure-tasks.md#threat-model: docs/reference/security.md#threat-model
-        docs/how-to/secure-tasks.md#who-can-still-do-what: docs/reference/security.md#threat-model
-        docs/how-to/sending.md#cancel-purge-and-reschedule: docs/how-to/cancel.md
-        docs/how-to/sending.md#deadline: docs/reference/sending.md#deadline
-        docs/how-to/sending.md#full-queues: docs/how-to/full-queues.md
-        docs/how-to/sending.md#message-size: docs/reference/sending.md#message-size
-        docs/how-to/sending.md#python-objects-as-arguments: docs/how-to/pickle.md
-        docs/how-to/sending.md#send-many-tasks: docs/how-to/send-many.md
-        docs/how-to/sending.md#send-with-the-transaction: docs/how-to/outbox.md
-        docs/how-to/sending.md#web-servers-that-fork: docs/reference/sending.md#web-servers-that-fork
-        docs/how-to/sending.md#which-broker-a-process-sends-to: docs/reference/sending.md#which-broker-a-process-sends-to
-        docs/how-to/several-beats.md: docs/how-to/schedules.md#run-several-schedulers
-        docs/how-to/sign-tasks.md: docs/how-to/secure-tasks.md#restrict-who-can-send-each-task
-        docs/how-to/sizing.md: docs/how-to/autoscaling.md#get-recommended-sizes
-        docs/how-to/spool.md: docs/how-to/sending.md#keep-tasks-during-a-broker-outage
-        docs/how-to/tasks.md#a-task-for-each-dead-letter: docs/how-to/dead-letter-handler.md
-        docs/how-to/tasks.md#expected-failures: docs/how-to/retries.md#expected-failures
-        docs/how-to/tasks.md#hooks-for-every-task: docs/how-to/hooks.md
-        docs/how-to/tasks.md#on_success-on_retry-on_failure: docs/how-to/hooks.md#handlers-of-one-task
-        docs/how-to/tasks.md#results: docs/how-to/results.md
-        docs/how-to/troubleshoot.md#count-pending-tasks: docs/how-to/find-task.md#count-pending-tasks
-        docs/how-to/troubleshoot.md#find-one-task: docs/how-to/find-task.md
-        docs/how-to/troubleshoot.md#limits-of-the-history: docs/reference/records.md#limits-of-the-history
-        docs/how-to/troubleshoot.md#look-at-task-runs: docs/how-to/history.md
-        docs/how-to/volumes.md: docs/how-to/deploy-requirements.md#data-that-must-outlive-a-container
-        docs/how-to/web-frameworks.md: docs/index.md#web-frameworks
-        docs/how-to/web-frameworks.md#django: docs/how-to/django.md
-        docs/how-to/web-frameworks.md#djangos-tasks-framework: docs/how-to/django.md#use-djangos-tasks-framework
-        docs/how-to/web-frameworks.md#fastapi: docs/how-to/fastapi.md
-        docs/how-to/web-frameworks.md#flask: docs/how-to/flask.md
-        docs/how-to/web-frameworks.md#health: docs/reference/web-frameworks.md#health-endpoints
-        docs/how-to/web-frameworks.md#how-django-and-flask-find-the-plan: docs/reference/web-frameworks.md#how-django-and-flask-find-the-plan
-        docs/how-to/web-frameworks.md#other-asgi-applications: docs/how-to/fastapi.md#other-asgi-applications
-        docs/how-to/web-frameworks.md#send-from-coroutines: docs/reference/web-frameworks.md#sender
-        docs/how-to/web-frameworks.md#the-admin: docs/how-to/django.md#manage-failed-tasks-in-the-admin
-        docs/how-to/workers.md#async-def-tasks: docs/how-to/async-tasks.md
-        docs/how-to/workers.md#asyncio: docs/how-to/async-tasks.md#run-thousands-at-once
-        docs/how-to/workers.md#autoscaling: docs/how-to/autoscaling.md
-        docs/how-to/workers.md#differences-from-celerys-prefork: docs/reference/executors.md#differences-from-celerys-prefork
-        docs/how-to/workers.md#disabling-fast-paths: docs/how-to/fast-paths.md
-        docs/how-to/workers.md#gevent-and-eventlet: docs/reference/executors.md#gevent-and-eventlet
-        docs/how-to/workers.md#health-probes: docs/how-to/probes.md
-        docs/how-to/workers.md#kubernetes-with-keda: docs/how-to/keda.md
-        docs/how-to/workers.md#macos: docs/reference/executors.md#macos
-        docs/how-to/workers.md#multiprocessing-in-a-task: docs/reference/executors.md#commands-that-a-task-starts
-        docs/how-to/workers.md#other-data-sources: docs/reference/autoscaling.md#other-data-sources
-        docs/how-to/workers.md#prefetch: docs/reference/executors.md#prefetch
-        docs/how-to/workers.md#processes: docs/reference/executors.md#processes
-        docs/how-to/workers.md#remap_sigterm: docs/reference/executors.md#remap_sigterm
-        docs/lifecycle.md: docs/reliability.md
-        docs/performance.md#beats-with-many-schedules: benchmarks/README.md#beats
-        docs/performance.md#concurrency-limits: benchmarks/README.md
-        docs/performance.md#large-queues-and-groups: benchmarks/README.md
-        docs/performance.md#many-blocked-keys: benchmarks/README.md
-        docs/performance.md#network-latency-events-and-multiple-producers: benchmarks/README.md
-        docs/performance.md#rabbitmq: benchmarks/README.md
-        docs/performance.md#redis-cluster: benchmarks/README.md
-        docs/performance.md#the-console: benchmarks/README.md
-        docs/reference/conformance.md: tests/celery_suite/README.md
-        docs/reference/dead-letters.md: docs/reference/records.md
-        docs/reference/deployment.md#what-has-been-tested: docs/tested.md
-        docs/reference/history.md: docs/reference/records.md
-        docs/reference/upgrading-from-git.md: CHANGELOG.md#upgrading-from-an-early-commit
-        docs/reliability.md#crashes-and-poison-tasks: docs/reference/faults.md#crashes-and-poison-tasks
-        docs/reliability.md#delivery-on-sqlite-postgresql-and-redis: docs/reference/delivery.md#delivery-on-sqlite-postgresql-and-redis
-        docs/reliability.md#keys: docs/reference/redis.md#keys
-        docs/reliability.md#network-faults-and-wrong-clocks: docs/reference/faults.md#network-faults-and-wrong-clocks
-        docs/reliability.md#redis: docs/reference/delivery.md#redis
-        docs/reliability.md#redis-failover: docs/reference/faults.md#redis-failover
-        docs/reliability.md#sqlite: docs/reference/delivery.md#sqlite
-        docs/reliability.md#stopping-a-task-that-has-lost-its-lease: docs/reference/faults.md#stopping-a-task-that-has-lost-its-lease
-        docs/reliability.md#test-results: benchmarks/soak.md#test-results
-        docs/reliability.md#what-happens-after-a-fault: docs/reference/faults.md#what-happens-after-a-fault
-        docs/reliability.md#when-the-broker-refuses-a-message: docs/reference/faults.md#when-the-broker-refuses-a-message
         docs/runbooks/broker-down.md: docs/runbooks.md#celeriacbrokerdown
         docs/runbooks/chord-part-dead.md: docs/runbooks.md#celeriacchordpartdead
         docs/runbooks/incident-open.md: docs/runbooks.md#celeriacincidentopen

@@ -12,7 +12,7 @@ from celeriac.plan import check, read_plan
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "how-to"
 #: The pages whose plans are complete when BASE is added.
 NAMES = (
-    *("alerts", "batches", "brokers", "circuit-breakers", "dead-letter-handler", "debounce"),
+    *("alerts", "batches", "brokers", "choose-a-limit", "circuit-breakers", "dead-letters"),
     *("existing-schedules", "fallback-broker", "flower", "hooks", "limits", "logs", "monitoring", "probes"),
     *("rate-limits", "redis", "redis-cluster", "results", "retries", "sqs", "tasks", "tracing"),
     *("unique-tasks", "../reference/flow-control", "../reference/redis"),
