@@ -521,7 +521,7 @@ def frozen_client(request: pytest.FixtureRequest) -> str:
 
 @pytest.mark.slow
 def test_client_frozen_in_a_transaction_does_not_block_others(frozen_client: str, name: str) -> None:
-    """Not so on SQLite, where a frozen process keeps the lock of the file: docs/reference/beat.md."""
+    """Not so on SQLite, where a frozen process keeps the lock of the file: docs/how-to/schedules.md."""
     code = (
         "import os, signal, sys\n"
         "from datetime import timedelta\n"
