@@ -123,10 +123,14 @@ class FlowContext:
         )
 
     def _key_position(self, name: str) -> int | None:
-        key = self.policy_for_task(name).key
-        if key is None or self._app is None or name not in self._app.tasks:
+        policy = self.policy_for_task(name)
+        if policy.key is None:
             return None
-        return position_of(self._app.tasks[name], key)
+        if policy.key_position is not None:
+            return policy.key_position
+        if self._app is None or name not in self._app.tasks:
+            return None
+        return position_of(self._app.tasks[name], policy.key)
 
     def registered_task_policies(self) -> dict[str, Policy]:
         """Return the policies of the tasks that this process has imported, by task name."""

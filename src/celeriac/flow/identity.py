@@ -24,6 +24,7 @@ from celeriac.message.arguments import (
     OMITTED,
     accepts_argument,
     argument_at,
+    contradicts_signature,
     declared_signature,
     distinguishing_arguments,
     parameter_names,
@@ -132,7 +133,9 @@ def canonical_limit_key(app: object, value: object) -> str:
 def key_from_task_arguments(
     task: BoundTask, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> str:
-    """Return the canonical value of the argument that the policy names as `key`, or "" if the call has none.
+    """Return the canonical value of the argument that the policy names as `key`.
+
+    All calls that lack it, or in which it cannot be found, have the key "", and so share their limits.
 
     Args:
         args, kwargs: The arguments of the message, which a base class may change before the task receives them.
@@ -141,13 +144,16 @@ def key_from_task_arguments(
     policy: Policy | None = getattr(task, "policy", None)
     if policy is None or policy.key is None:
         return ""
-    require_key_argument(task, policy.key)
-    value = argument_at(task, policy.key, args, kwargs)
-    if sources := possible_sources(task, policy.key, args, kwargs):
+    require_key_argument(task, policy.key, policy.key_position)
+    value = argument_at(task, policy.key, args, kwargs, policy.key_position)
+    if sources := possible_sources(task, policy.key, args, kwargs, policy.key_position):
         _warn_of_hidden_key(task.name, policy.key)
     if value is not OMITTED:
         return canonical_limit_key(task.app, value)
-    return digest_of_arguments(sources) if sources else ""
+    if sources and policy.batch is not None:
+        # The calls of one key are merged into a batch, which must not mix the task's real keys.
+        return digest_of_arguments(sources)
+    return ""
 
 
 def deduplication_key(
@@ -159,9 +165,12 @@ def deduplication_key(
     """
     policy = getattr(task, "policy", None) or Policy()
     if policy.key:
-        sources = distinguishing_arguments(task, policy.key, args, kwargs)
+        sources = distinguishing_arguments(task, policy.key, args, kwargs, policy.key_position)
         if sources and key == key_from_task_arguments(task, args, kwargs):
             _warn_of_hidden_key(task.name, policy.key)
+            hidden = possible_sources(task, policy.key, args, kwargs, policy.key_position)
+            if hidden and not key:
+                key = digest_of_arguments(hidden)  # As in 0.5, so that the calls of both releases merge.
             return digest_of_arguments([key, sources])
     if key or policy.key is not None or policy.debounce is not None:
         return key
@@ -181,10 +190,23 @@ def digest_of_arguments(arguments: object) -> str:
     return short_sha256_digest(_canonical_json(arguments))
 
 
-def require_key_argument(task: BoundTask, key: str) -> None:
-    """Raise `AppError` unless the task accepts the argument that `key` starts with."""
+def require_key_argument(task: BoundTask, key: str, position: int | None) -> None:
+    """Raise `AppError` unless the task accepts the argument that `key` starts with, at the policy's `key_position`."""
     name = key.partition(".")[0]
-    if not accepts_argument(task, name):
+    if position is not None and (type(position) is not int or position < 0):
+        raise AppError(
+            "APP-170",
+            f"the policy of {task.name} has key_position = {position!r}, which is not a position",
+            fix="write 0 for the first argument of a call, 1 for the second, and so on",
+        )
+    if position is not None and contradicts_signature(task, name, position):
+        raise AppError(
+            "APP-171",
+            f'the policy of {task.name} has key_position = {position}, but its function takes "{name}" elsewhere',
+            known=parameter_names(task),
+            fix="remove key_position, or set it only in the code of the tasks that need it",
+        )
+    if position is None and not accepts_argument(task, name):
         raise AppError(
             "APP-061",
             f'{task.name} has no argument "{name}", which its policy uses as the key',
@@ -278,7 +300,8 @@ def _canonical_json(value: object, *, keeps_types: bool = False) -> str:
 @lru_cache(maxsize=256)
 def _warn_of_hidden_key(task: str, key: str) -> None:
     problem = (
-        f"a decorator or a base class of {task} hides which argument is its key, so its limits may use another one, "
-        f'and only calls with equal arguments are merged. Fix: pass "{key.partition(".")[0]}" by name, or use key='
+        f"the code of {task} does not show which argument is its key, so calls may share one limit or use another "
+        "argument's, and only calls with equal arguments are merged. "
+        f'Fix: set key_position in its policy, pass "{key.partition(".")[0]}" by name, or use key='
     )
     emit("app", "app.misconfigured", problem=problem)

@@ -8,6 +8,9 @@ A position is certain only if each layer above visibly passes its `*args` on. Li
 lacks is certainly omitted only if no layer reads the others, from which it could supply that one. Anything else is a
 guess, and `distinguishing_arguments` keeps a wrong guess from merging different calls.
 
+Do not teach this module further shapes of code. For those, a policy states `key_position`, which the functions here
+take as `position`, and prefer to whatever they read.
+
 Layers are read from the task's class. Celery, Celeriac and tracers replace `task.run` in some processes and not in
 others, and their wrappers copy a `__signature__` that still includes `self`.
 """
@@ -126,12 +129,33 @@ def position_of(task: Any, dotted: str) -> int | None:
     return _parameters(task).get(dotted.partition(".")[0], _Location()).position
 
 
+def is_position_in_doubt(task: Any, dotted: str) -> bool:
+    """Return whether a call can pass an argument by position, although the task's code does not show at which."""
+    location = _location_of(task, dotted)
+    if location is None:
+        return _count_named_positions(task) < _ALL
+    is_only_candidate = location.position == 0 and location.candidates == 1
+    return location.position is not None and location.candidates > 0 and not is_only_candidate
+
+
+def contradicts_signature(task: Any, dotted: str, position: int) -> bool:
+    """Return whether a task's function has no wrapper, and takes an argument elsewhere than at this position."""
+    location = _location_of(task, dotted)
+    if location is None or len(_layers(task)) > 1 or hasattr(_declared_run(task), "__signature__"):
+        return False
+    return location.position != position
+
+
 def argument_at(
-    task: Any, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+    task: Any,
+    dotted: str,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    position: int | None = None,
 ) -> object:
     """Return a message's argument at a path such as "order.customer", its default or `OMITTED`."""
     name = dotted.partition(".")[0]
-    position, value, _ = _parameters(task).get(name, _Location())
+    position, value, _ = _location_of(task, name, position) or _Location()
     if kwargs and name in kwargs:
         value = kwargs[name]
     elif args and position is not None and position < len(args):
@@ -140,17 +164,22 @@ def argument_at(
 
 
 def possible_sources(
-    task: Any, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+    task: Any,
+    dotted: str,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    position: int | None = None,
 ) -> list[Any]:
-    """Return the values from which the task may get an argument, if a wrapper hides its position or makes it."""
+    """Return the values from which the task may get an argument, if its position is unknown or a wrapper makes it."""
     name, _, path = dotted.partition(".")
-    value = argument_at(task, name, args, kwargs)
+    value = argument_at(task, name, args, kwargs, position)
     positional = list(args or ())
     named = kwargs or {}
-    location = _parameters(task).get(name)
+    location = _location_of(task, name, position)
     if location is None:
-        is_hidden = value is OMITTED and _has_hidden_function(task, Parameter.VAR_POSITIONAL)
-        return positional if is_hidden else []
+        has_unnamed_arguments = len(positional) > _count_named_positions(task)
+        is_hidden = has_unnamed_arguments or _has_hidden_function(task, Parameter.VAR_POSITIONAL)
+        return positional if value is OMITTED and is_hidden else []
     # The function needs the argument, so a wrapper renames another one, or loads an object by its id.
     is_made_by_wrapper = value is OMITTED or (bool(path) and type(value) in (str, int))
     if is_made_by_wrapper and len(_layers(task)) > 1:
@@ -163,20 +192,24 @@ def possible_sources(
 
 
 def distinguishing_arguments(
-    task: Any, dotted: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+    task: Any,
+    dotted: str,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    position: int | None = None,
 ) -> list[Any]:
     """Return what two calls must share, besides the result of `argument_at`, to have the same argument for certain."""
     name = dotted.partition(".")[0]
     positional = list(args or ())
     named = kwargs or {}
-    location = _parameters(task).get(name, _Location())
+    location = _location_of(task, name, position) or _Location()
     is_positional = location.position is not None and location.position < len(positional)
     is_sent = name in named or is_positional
-    value = argument_at(task, dotted, args, kwargs)
+    value = argument_at(task, dotted, args, kwargs, position)
+    sources = possible_sources(task, dotted, args, kwargs, position)
     is_missing = not is_sent or value is OMITTED or value is None
-    if is_missing and _may_supply_arguments(task):
+    if is_missing and (sources or _may_supply_arguments(task)):
         return [*positional, *sorted(named.items())]
-    sources = possible_sources(task, dotted, args, kwargs)
     if location.candidates and name not in named:
         # A wrapper may put a keyword of its own in the guessed position.
         sources += [(each, named[each]) for each in sorted(named) if not declares_all(task, [each])]
@@ -188,6 +221,25 @@ def follow_path(value: object, dotted: str) -> object:
     for part in dotted.split(".")[1:]:
         value = value.get(part, OMITTED) if isinstance(value, Mapping) else getattr(value, part, OMITTED)
     return value
+
+
+def _location_of(task: Any, dotted: str, position: int | None = None) -> _Location | None:
+    """Return the location of the argument that a path starts with, or None if nothing names it."""
+    found = _parameters(task).get(dotted.partition(".")[0])
+    if position is None:
+        return found
+    return _Location(position, found.default if found else OMITTED)
+
+
+def _count_named_positions(task: Any) -> int:
+    """Return how many of a message's positional arguments precede the `*args` of the last layer, if it has that."""
+    if not _layers(task):
+        return 0
+    signature, arrival = _layers(task)[-1]
+    rest = _name_of(signature, Parameter.VAR_POSITIONAL)
+    if rest is None:
+        return _ALL
+    return list(signature.parameters).index(rest) - arrival.added
 
 
 @_cached_by_task

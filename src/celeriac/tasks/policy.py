@@ -63,6 +63,8 @@ def merge_declared_policy_with_plan(plan: Plan, name: str, declared: Policy | No
     overrides = {
         field: value for field, value in msgspec.structs.asdict(from_plan).items() if value is not None
     }
+    if from_plan.key and declared.key and from_plan.key.partition(".")[0] != declared.key.partition(".")[0]:
+        overrides["key_position"] = from_plan.key_position  # The declared position is another argument's.
     return msgspec.structs.replace(declared, **overrides)
 
 
@@ -152,7 +154,7 @@ def _apply_policy(app: Any, task: Any) -> None:
     if task.name.startswith("celery."):
         return
     if policy.key is not None:
-        require_key_argument(task, policy.key)
+        require_key_argument(task, policy.key, policy.key_position)
     if (policy.rates or policy.cost) and (runtime := find_runtime(app)):
         validate_costs(task, policy, runtime.plan)
     if is_batched(policy):

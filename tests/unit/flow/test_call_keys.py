@@ -9,10 +9,12 @@ from functools import cache, wraps
 import celery
 import pytest
 
-from celeriac import Policy, Unique
+from celeriac import Batch, Policy, Unique
 from celeriac.control.actions.rescheduling import reschedule
 from celeriac.control.letters import DeadLetterService
 from celeriac.deadletters import CallEdit
+from celeriac.errors import AppError
+from celeriac.flow.identity import deduplication_key
 from celeriac.message import TaskMessage
 from celeriac.message.received import received_message
 from celeriac.records import LetterFilter
@@ -312,12 +314,92 @@ def test_without_a_key_a_base_class_separates_calls_only_by_the_tasks_parameters
 
 
 def test_a_call_that_omits_the_argument_has_the_empty_key(make_shop):
-    def report(*months, **filters): ...
+    def report(month, *more, **filters): ...
 
     shop = make_shop(tasks={"report": BY_ACCOUNT})
     task = shop.task(report)
-    assert task.delay(1).id == task.delay(2).id
-    assert [TaskMessage(headers=each.headers).key for each in take_all(shop.app)] == [""]
+    assert task.delay(1).id == task.delay(2, detail=True).id
+    assert queued_keys(shop) == [""]
+
+
+def queued_keys(shop):
+    return [TaskMessage(headers=each.headers).key for each in take_all(shop.app)]
+
+
+def indexing(*args, **kwargs):
+    return args[0]
+
+
+def test_a_variadic_task_merges_only_equal_calls(make_shop):
+    shop = make_shop(tasks={"indexing": BY_ACCOUNT})
+    task = shop.task(indexing)
+    first, other, repeated = (task.delay(account) for account in ("ann", "bob", "ann"))
+    assert task.delay("ann", month=3).id != first.id
+    shop.work(other.ready)
+    assert (first.get(20), other.get(20), repeated.id) == ("ann", "bob", first.id)
+
+
+def test_a_call_with_an_unknown_key_has_the_identity_that_0_5_gave_it(make_shop):
+    task = make_shop(tasks={"forward": BY_ACCOUNT}).task(forward)
+    assert deduplication_key(task, [3, "ann"], {}, "") == "688ee716b89e155a4cc8d136460c4472"
+
+
+@pytest.mark.parametrize("function", [indexing, forward, renaming(report)])
+def test_calls_with_an_unknown_key_share_one_limit(make_shop, function):
+    shop = make_shop(tasks={"opaque": Policy(key="account", concurrency=1)})
+    task = shop.task(function, name="opaque", typing=False)
+    calls = [
+        task.delay(owner=month) if function.__name__ == "report" else task.delay(month) for month in (1, 2)
+    ]
+    assert (queued_keys(shop), shop.blocked()) == ([""], [calls[1].id])
+
+
+def test_calls_with_an_unknown_key_share_a_batch_only_if_they_are_equal(make_shop):
+    shop = make_shop(tasks={"rows": Policy(key="account.id", batch=Batch(size=2))})
+    task = shop.task(delegating(report), name="rows")
+    for row_id in (1, 2):
+        task.delay(row_id)
+    assert len(shop.blocked()) == 2
+
+
+def without_keywords(*args):
+    return args[1]
+
+
+POSITIONED = {
+    "forwarding": (forward, 1),
+    "no keywords": (without_keywords, 1),
+    "rebuilding": (rebuilding(report), 1),
+    "delegating": (delegating(report_with), 1),
+    "injecting": (delegating(report_with, "session"), 0),
+    "no source": (without_source(report_with), 0),
+}
+
+
+@pytest.mark.parametrize("name", POSITIONED)
+def test_a_stated_position_gives_the_key_and_merges_its_calls(make_shop, caplog, name):
+    function, position = POSITIONED[name]
+    shop = make_shop(tasks={"opaque": Policy(key="account", key_position=position, unique=Unique())})
+    task = shop.task(function, name="opaque", typing=False)
+    for account, month in (("ann", 3), ("ann", 4), ("bob", 3)):
+        task.delay(*((month, account) if position else (account, month)))
+    task.delay(account="bob")
+    assert queued_keys(shop) == ["ann", "bob"]
+    assert "key_position" not in caplog.text
+
+
+@pytest.mark.parametrize(("position", "code"), [(1, "APP-171"), (-1, "APP-170"), ("0", "APP-170")])
+def test_a_position_that_cannot_be_the_keys_is_refused(make_shop, position, code):
+    task = make_shop().task(report, policy=Policy(key="account", key_position=position, unique=Unique()))
+    with pytest.raises(AppError, match=code):
+        task.delay("ann", 3)
+
+
+@pytest.mark.parametrize(("key", "position"), [("month", None), ("account", 0), ("account.id", 0)])
+def test_a_position_in_code_applies_only_to_its_own_argument(make_shop, key, position):
+    shop = make_shop(tasks={"indexing": Policy(key=key, concurrency=1)})
+    task = shop.task(indexing, policy=Policy(key="account", key_position=0))
+    assert task.policy.key_position == position
 
 
 @pytest.mark.parametrize(("options", "expected"), [({}, "bob"), ({"key": "chosen"}, "chosen")])

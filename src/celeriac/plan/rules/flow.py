@@ -202,6 +202,14 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 fix='name the argument that identifies the customer, as in key = "customer"',
                 severity="warning",
             )
+        if policy.key_position is not None and policy.key is None:
+            report.add(
+                ("tasks", glob, "key_position"),
+                "PLAN-214",
+                "key_position has no effect without key.",
+                fix='name the argument at that position, as in key = "customer"',
+                needs=[("tasks", glob, "key")],
+            )
         is_key_used = any(uses) or is_shared_fairly or plan.records is not None
         if policy.key is not None and not is_key_used:
             report.add(

@@ -149,6 +149,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     key: An argument name, or a path such as "order.customer". `rate`, `concurrency`, `unique` and `debounce` then
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
         value. Operators can find tasks by it.
+    key_position: Where a call passes the argument that `key` names, if not by name: 0 for the first argument of
+        `delay()`, 1 for the second. Set it if the task takes `*args`, or a decorator or a base class hides its
+        parameters. `celeriac check` warns if it is needed.
     limit: The name of a shared limit declared under `[limits]`.
     on_lease_loss: What happens to a running task whose worker is cut off. By default it is stopped before its permit
         for `concurrency`, `limit` or `unique` expires, or once the broker has delivered its message again. "stop" also
@@ -192,6 +195,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     rates: dict[str, str] | None = None
     cost: dict[str, Any] | None = None
     ordered: bool | None = None
+    key_position: Annotated[int, RangeConstraint(0, 255)] | None = None
 
 
 class Spool(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
