@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 #: The fields of a `records.PlannedStep`.
 Step = tuple[int, str, str | None, int] | tuple[int, str, str | None, int, str]
 
-_MAX_STEPS = 30
+#: A task announces at most this many steps.
+MAX_STEPS = 30
 _MALFORMED = (TypeError, LookupError, AttributeError, RecursionError)
+
+
+class _Stage(NamedTuple):
+    """A task, or a group of tasks, that is sent when the previous stage has succeeded."""
+
+    #: The ids that name the stage as a whole.
+    ids: set[str]
+    signature: Any
 
 
 def upcoming_canvas_tasks(body: object) -> list[Step]:
@@ -17,11 +26,11 @@ def upcoming_canvas_tasks(body: object) -> list[Step]:
     steps: dict[tuple[int, str], Step] = {}
     try:
         stage = 0
-        for signature in _following_signatures(_canvas_of(body))[:_MAX_STEPS]:
+        for signature in _following_signatures(_canvas_of(body))[:MAX_STEPS]:
             stage = _add_signature_steps(signature, stage, steps)
     except _MALFORMED:
         return []
-    return list(steps.values())[:_MAX_STEPS]
+    return list(steps.values())[:MAX_STEPS]
 
 
 def upcoming_task_ids(body: object) -> set[str]:
@@ -44,31 +53,68 @@ def callback_ids(body: object) -> set[str]:
 def upcoming_stage_ids(body: object) -> set[str]:
     """Return the ids of the later steps, groups and chord bodies, without those of a group's members."""
     try:
-        return set(filter(None, _stage_ids(_following_signatures(_canvas_of(body)))))
+        stages = _stages(_following_signatures(_canvas_of(body)))
+        return {name for stage in stages for name in stage.ids} | enclosing_canvas_ids(body)
     except _MALFORMED:
         return set()
 
 
-def _stage_ids(signatures: Any) -> Iterator[str | None]:
+def enclosing_canvas_ids(body: object) -> set[str]:
+    """Return the ids that stand for this task too: that of the last stage, and those of the groups around its chain."""
+    try:
+        following = _following_signatures(_canvas_of(body))
+        stages = list(_stages(following))
+        if not stages:
+            return set()
+        steps = [*following, *(stage.signature for stage in stages)]
+        groups = {_option(step, "group_id") for step in steps}
+        return stages[-1].ids | _known(groups)
+    except _MALFORMED:
+        return set()
+
+
+def task_ids_from_stage(body: object, stage_id: str) -> set[str]:
+    """Return the ids of the tasks in a later stage, and in all stages that follow it."""
+    try:
+        stages = list(_stages(_following_signatures(_canvas_of(body))))
+        for index, stage in enumerate(stages):
+            if stage_id in stage.ids:
+                return set(_task_ids([later.signature for later in stages[index:]]))
+    except _MALFORMED:
+        pass
+    return set()
+
+
+def _stages(signatures: Any) -> Iterator[_Stage]:
     for signature in filter(None, signatures):
-        options = signature.get("options") or {}
-        yield options.get("task_id")
-        yield options.get("group_id")
+        own_id = _option(signature, "task_id")
         match signature.get("subtask_type"):
             case "chain":
-                yield from _stage_ids(signature["kwargs"]["tasks"])
+                yield from _stages(signature["kwargs"]["tasks"])
             case "chord":
-                yield from _stage_ids([signature["kwargs"].get("body")])
-                yield from _group_ids(signature["kwargs"]["header"])
+                header = signature["kwargs"]["header"]
+                members = {"subtask_type": "group", "kwargs": {"tasks": header}}
+                yield _Stage(_known({own_id, *_group_ids(header)}), members)
+                yield from _stages([signature["kwargs"].get("body")])
             case "group":
-                yield from _group_ids(signature)
+                yield _Stage(_known({own_id, *_group_ids(signature)}), signature)
+            case _:
+                yield _Stage(_known({own_id}), signature)
+
+
+def _option(signature: Mapping[str, Any], name: str) -> Any:
+    return (signature.get("options") or {}).get(name)
+
+
+def _known(ids: Iterable[str | None]) -> set[str]:
+    return set(filter(None, ids))
 
 
 def _group_ids(members: Any) -> Iterator[str | None]:
     if isinstance(members, Mapping):
         members = members["kwargs"].get("tasks", [members])
     for member in members:
-        yield (member.get("options") or {}).get("group_id")
+        yield _option(member, "group_id")
 
 
 def _canvas_of(body: Any) -> Mapping[str, Any]:

@@ -156,9 +156,17 @@ def _was_interrupted(it: _Scope, is_wanted: bool) -> Sql:
     return or_(has_cause, history.contains(history_mark("crashes")), was_drained)
 
 
-def _history_has(it: _Scope, value: object, border: str = "") -> Sql:
+def _history_has(it: _Scope, value: object, before: str = "", after: str = "") -> Sql:
     history: ColumnElement[str] = it.c.history
-    return history.contains(f"{border}{msgspec.json.encode(value).decode()}{border}", autoescape=True)
+    return history.contains(f"{before}{msgspec.json.encode(value).decode()}{after}", autoescape=True)
+
+
+def _announces(it: _Scope, name: str) -> Sql:
+    """Match the id of a later step or of its group, but no log line, which would let a viewer confirm a guess."""
+    is_step = _history_has(it, name, ",", ",")
+    # Both end a list. A group's id follows a number, and a log line follows the name of its level.
+    is_group = and_(_history_has(it, name, ",", "]"), ~_history_has(it, name, '",', "]"))
+    return or_(is_step, is_group)
 
 
 def _run_has_key(it: _Scope, key: KeyMatch) -> Sql:
@@ -180,8 +188,7 @@ _RUN_CONDITIONS = {
     "searches_errors": _OPTION,
     "task_ids": _among("task_id"),
     "is_merged": _Condition(_is_merged, is_indexed=True),
-    # Without the commas, this would also match a log line, and let a viewer confirm a guess of it.
-    "planned_id": _Condition(lambda it, task_id: _history_has(it, task_id, border=",")),
+    "planned_id": _Condition(_announces),
     "tag": _Condition(lambda it, tag: _history_has(it, Tag(tag))),
     "key": _Condition(_run_has_key, is_indexed=True),
     "was_interrupted": _Condition(_was_interrupted),

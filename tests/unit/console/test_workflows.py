@@ -3,9 +3,11 @@
 import time
 
 import pytest
+from celery import chain, chord, group
 
 from applications.console import app_of, keep, letter, record
 from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.control import cancelling
 from celeriac.control.actions import workflows
 from celeriac.control.listing.following import CanvasTasks, follow_ids
 from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
@@ -147,6 +149,48 @@ def test_history_leads_from_a_chains_id_to_a_step_without_a_message(console):
         "left": CanvasTasks(set(), {"left"}),
     }
     assert not gaps
+
+
+def test_id_of_a_step_in_the_middle_cancels_no_earlier_step(console):
+    plan = console().plan
+    app = app_of(plan)
+
+    def steps(count):
+        return [app.signature("shop.import_row", [{}], immutable=True) for _ in range(count)]
+
+    def cancel(task_id):
+        return cancelling.cancel(plan, app, [task_id])
+
+    last = chain(steps(4)).delay()
+    assert set(cancel(last.parent.id).ids) == {last.parent.id, last.id}
+
+    last = chain(*steps(1), group(steps(2)), *steps(1)).delay()
+    members = last.parent
+    assert set(cancel(members.id).ids) == {*(member.id for member in members.results), last.id}
+
+    middle, end = steps(2)
+    last = chord(steps(2), chain(middle.set(task_id="middle"), end))()
+    assert set(cancel("middle").ids) == {"middle", last.id}
+
+    last = chord([chain(steps(2)), chain(steps(2))], *steps(1))()
+    assert len(cancel(last.parent.id).withdrawn) == 2
+
+
+@pytest.mark.parametrize(
+    ("steps", "name", "expected"),
+    [
+        ([(0, "b", "b"), (1, "c", "c"), (2, "d", "d")], "c", CanvasTasks(set(), {"c", "d"})),
+        ([(0, "b", "b", 2, "g"), (1, "c", "c")], "g", CanvasTasks(set(), {"b", "c"})),
+        ([(0, "b", "b", 2, "g")], "g", CanvasTasks({"first"}, {"b"})),
+        ([(0, "b", "b", 1, "g"), (1, "c", "c")], "g", CanvasTasks({"first"}, {"b", "c"})),
+        ([(stage, "b", str(stage)) for stage in range(30)], "29", CanvasTasks(set(), {"29"})),
+    ],
+    ids=["middle step", "middle group", "last group", "group around the chain", "last announced step"],
+)
+def test_history_leads_to_the_running_step_only_from_the_id_of_the_whole(console, steps, name, expected):
+    plan = console(records=Records()).plan
+    record(plan, run("first", "shop.import_row", "running", steps=steps))
+    assert follow_ids(plan, app_of(plan), [name])[0] == {name: expected}
 
 
 def test_countdown_is_not_shown_as_waiting_time(console):

@@ -1,14 +1,14 @@
 """Follows the id that a chain, a group or a chord has returned to the tasks that it stands for.
 
 A chain returns the id of its last step, and a chord that of its body. No store has such a task until the earlier ones
-have succeeded, but their messages name it. The id of a callback, or of one member of a later group, stands only for
-that task, because the earlier tasks also work for others.
+have succeeded, but their messages name it. The id of a step in the middle stands for that step and those after it.
+The id of a callback, or of one member of a later group, stands only for that task.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 
@@ -18,14 +18,20 @@ from celeriac.control.listing.membership import (
     MAX_RUNS,
     UNSEARCHABLE,
     decode_pending_messages,
-    group_ids,
     upcoming_steps,
 )
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
-from celeriac.history.canvas import callback_ids, upcoming_stage_ids, upcoming_task_ids
+from celeriac.history.canvas import (
+    MAX_STEPS,
+    callback_ids,
+    enclosing_canvas_ids,
+    task_ids_from_stage,
+    upcoming_stage_ids,
+    upcoming_task_ids,
+)
 from celeriac.plan import Plan
-from celeriac.records import FINAL, RunFilter, RunRecord
+from celeriac.records import FINAL, PlannedStep, RunFilter, RunRecord
 
 
 @dataclass
@@ -43,9 +49,11 @@ def follow_ids(plan: Plan, app: Celery, names: Collection[str]) -> tuple[dict[st
     gaps: list[str] = []
     for message, body in decode_pending_messages(plan, app, gaps):
         later = upcoming_task_ids(body)
-        for name in wanted & {message.id, str(message.headers.get("group")), *upcoming_stage_ids(body)}:
+        for name in wanted & {message.id, str(message.headers.get("group")), *enclosing_canvas_ids(body)}:
             found[name].sent.add(message.id)
             found[name].unsent |= later
+        for name in wanted & upcoming_stage_ids(body):
+            found[name].unsent |= task_ids_from_stage(body, name)
         for name in wanted & (later | callback_ids(body)):
             found[name].unsent.add(name)
     is_searchable = UNSEARCHABLE not in gaps
@@ -84,16 +92,47 @@ def _add_runs(tasks: CanvasTasks, name: str, runs: list[RunRecord], *, is_search
         if not (is_live or may_have_queued_step):
             continue
         later = {step.task_id for step in upcoming_steps(run) if step.task_id}
-        if not _is_whole_stage(run, name):
-            tasks.unsent |= later & {name}
+        if not _is_enclosed_by(run, name):
+            tasks.unsent |= _announced_ids_from_step(run, name) - recorded
             continue
         tasks.unsent |= later - recorded
         if is_live:
             tasks.sent.add(run.run.task_id)
 
 
-def _is_whole_stage(run: RunRecord, name: str) -> bool:
+def _is_enclosed_by(run: RunRecord, name: str) -> bool:
+    """Return whether an id is that of the whole chain, group or chord that a task is part of."""
+    if name == run.run.description.group_id:
+        return True
     steps = upcoming_steps(run)
-    stages = {step.stage for step in steps if step.task_id == name}
-    width = sum(step.count for step in steps if step.stage in stages)
-    return width == 1 or name in group_ids(run)
+    stage = _stage_with_id(steps, name)
+    if not stage:
+        return False
+    # Celery makes no group of one step, so this is the group around the task's own chain.
+    if _is_one_task(stage) and stage[0].group_id == name:
+        return True
+    may_have_more_steps = len(steps) >= MAX_STEPS
+    return not may_have_more_steps and stage[0].stage == max(step.stage for step in steps)
+
+
+def _announced_ids_from_step(run: RunRecord, name: str) -> set[str]:
+    steps = upcoming_steps(run)
+    ids = {step.task_id for step in steps if step.task_id == name}
+    if stage := _stage_with_id(steps, name):
+        ids |= {step.task_id for step in steps if step.stage >= stage[0].stage}
+    return set(filter(None, ids))
+
+
+def _stage_with_id(steps: Sequence[PlannedStep], name: str) -> list[PlannedStep]:
+    """Return the steps of the stage that an id names as a whole. One member of a group names no stage."""
+    for step in steps:
+        if name not in (step.task_id, step.group_id):
+            continue
+        stage = [other for other in steps if other.stage == step.stage]
+        if step.group_id == name or _is_one_task(stage):
+            return stage
+    return []
+
+
+def _is_one_task(stage: Sequence[PlannedStep]) -> bool:
+    return sum(step.count for step in stage) == 1
