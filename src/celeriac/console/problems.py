@@ -244,6 +244,8 @@ def _button_for(context: ConsoleContext, remedy: Remedy) -> Button | None:
         permission, route, label, question = _ACTIONS[remedy.action]
         path = route.format(quote_path_segment(remedy.target))
         return Button(label=label, question=question.format(remedy.target), permission=permission, path=path)
+    if remedy.action == "skip":
+        return None
     kind, _, name = remedy.target.partition(":")
     if kind not in ("queue", "key", "task") or not name:
         kind, name = "task", remedy.target

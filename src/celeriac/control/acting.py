@@ -129,15 +129,18 @@ def require_permission(verb: str) -> Actor:
 
 
 @contextmanager
-def audited_action(plan: Plan, verb: str, about: str) -> Iterator[AuditedAction]:
+def audited_action(
+    plan: Plan, verb: str, about: str, *, permission: str | None = None
+) -> Iterator[AuditedAction]:
     """Check the permission for an action, and record the action in the audit log when the block ends.
 
     If the audit log is unavailable, the action still runs and the entry is logged instead.
 
     Args:
         plan: The plan whose records hold the audit log.
-        verb: A key of `VERBS`.
+        verb: The name of the action in the audit log.
         about: The target of the action.
+        permission: The key of `VERBS` that the user needs, if it is not `verb`.
 
     Raises:
         NotAllowed: If the user lacks the permission. The attempt is recorded.
@@ -150,7 +153,7 @@ def audited_action(plan: Plan, verb: str, about: str) -> Iterator[AuditedAction]
     token = _entry.set(entry)
     failure: str | None = None
     try:
-        require_permission(verb)
+        require_permission(permission or verb)
         yield entry
     except BaseException as error:
         failure = error.message if isinstance(error, CeleriacError) else _format_exception_with_type(error)

@@ -39,6 +39,7 @@ RemedyAction = Literal[
     "terminate",  # a task id
     "cancel",  # a task id
     "replay",  # a dead letter's id
+    "skip",  # the id of the call that an ordered key is waiting for
     "pause",  # a task name, "key:KEY" or "queue:QUEUE"
     "resume",  # the same
     "reset-breaker",

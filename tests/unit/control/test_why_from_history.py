@@ -40,7 +40,7 @@ RAN_TWICE = (("running", "a"), ("retrying", "a"), ("running", "b"))
 @pytest.mark.parametrize(
     ("states", "verdict", "said"),
     [
-        ((*RAN_TWICE, ("succeeded", "b")), "succeeded", "2 times, on a and b"),
+        ((*RAN_TWICE, ("succeeded", "b")), "succeeded", "after starting 2 times, on a and b"),
         ((("running", "a"), ("failed", "a")), "failed", "once, on a: ValueError('x')"),
         ((("revoked", "a"),), "revoked", "was revoked at"),
         ((("expired", "a"),), "expired", "no worker had started it in time"),

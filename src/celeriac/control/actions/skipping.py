@@ -47,7 +47,8 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
         CoordinationError: If the coordination store is unavailable.
     """
     flow = get_flow_control(app)
-    with audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry:
+    about = describe_by_id_or_count(tuple(ids), "task")
+    with audited_action(plan, "skip", about, permission="cancel") as entry:
         turns = _find_turns(flow, ids)
         for task_id in ids:
             _require_waiting_key(task_id, turns[task_id])

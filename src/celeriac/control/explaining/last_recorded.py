@@ -33,25 +33,23 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
     when = format_local_time(outcome.ended_at)
     raised = record.run.mishap and record.run.mishap.error
     error = f": {strip_final_punctuation(raised)}" if raised else ""
+    runs = describe_attempts_and_workers(record)
+    if outcome.attempts:
+        runs = f"after starting {runs}"
     match outcome.state:
         case "succeeded":
             result = "" if record.detail("result") else "; its result is not kept"
-            return (
-                "succeeded",
-                f"{name} succeeded at {when}, {describe_attempts_and_workers(record)}{result}.",
-                None,
-            )
+            return "succeeded", f"{name} succeeded at {when}, {runs}{result}.", None
         case "failed" | "rejected":
             return (
                 "failed",
-                f"{name} failed at {when}, {describe_attempts_and_workers(record)}{error}. It has no dead letter.",
+                f"{name} failed at {when}, {runs}{error}. It has no dead letter.",
                 None,
             )
         case "dead":
             return (
                 "failed",
-                f"{name} failed at {when}, {describe_attempts_and_workers(record)}{error}. "
-                "Its dead letter has been handled.",
+                f"{name} failed at {when}, {runs}{error}. Its dead letter has been handled.",
                 None,
             )
         case "revoked":

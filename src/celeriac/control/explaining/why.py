@@ -280,11 +280,12 @@ class _TaskExplainer:
     def _operator_facts(
         self, task_id: str, outcome: BackendResult, letters: list[Letter], run: RunRecord | None
     ) -> dict[str, str]:
-        """Name the users who cancelled or replayed a task. The audit entry of a bulk action names no tasks."""
+        """Name the users who cancelled, skipped or replayed a task. The audit entry of a bulk action names no tasks."""
         replayed = [letter.id for letter in letters if letter.replayed_at is not None]
         actions = {"replayed by": ("replay", replayed[-1])} if replayed else {}
         if outcome.state == "REVOKED" or (run is not None and run.outcome.state == "revoked"):
             actions["cancelled by"] = ("cancel", task_id)
+            actions["skipped by"] = ("skip", task_id)
         facts = {}
         if actions:
             with suppress(RecordsError), closing(AuditLog(self._plan.state, self._plan.folder)) as audit:
@@ -646,15 +647,13 @@ def _explain_unsent_workflow_step(
     others = len(relatives.before) - 1
     also = f" and {format_count(others, 'other')}" if others else ""
     when = "fails" if relatives.if_failed else "has succeeded" if not others else "have succeeded"
-    own = {"result": explanation.facts["result"]} if "result" in explanation.facts else {}
     return replace(
         explanation,
         verdict=first.verdict,
         sentence=f"It is sent once {first.task_id}{also} {when}. {first.sentence}",
-        facts={**own, "comes after": ", ".join(relatives.before), **first.facts, **own},
+        facts={"comes after": ", ".join(relatives.before), **explanation.facts},
         next_step=first.next_step,
         command=first.command,
-        letters=first.letters,
     )
 
 
