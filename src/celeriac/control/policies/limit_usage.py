@@ -75,6 +75,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         own_concurrency, own_rate: The values that an operator has set for exactly this limit or key.
         waiting_for: What keeps its next task from starting, as a phrase that follows "waiting for".
         advice: The call that has stopped an ordered key, and how to continue.
+        awaited_id, awaited_letter: The id of that call, and of its dead letter.
     """
 
     name: Public[str]
@@ -94,6 +95,8 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
     own_rate: Public[str | None] = None
     waiting_for: Public[str | None] = None
     advice: Public[str | None] = None
+    awaited_id: Public[str | None] = None
+    awaited_letter: Public[str | None] = None
 
     @property
     def rate_text(self) -> str | None:
@@ -418,11 +421,13 @@ class _UsageReader:
             lacks_parked = whole.is_partial and counts is not whole
         else:
             lacks_parked = self._has_unread_keys and counts.usage is None and counts.for_permit > 0
+        wait = counts.first_call
+        if wait is not None and (advice := _advise(wait, report.waiting)):
+            report = replace(report, advice=advice, awaited_id=wait.task_id, awaited_letter=wait.letter)
         return replace(
             report,
             is_partial=lacks_deferrals or lacks_parked,
             waiting_for=self._describe_wait(report, counts, whole),
-            advice=_advise(counts.first_call, report.waiting),
         )
 
     def _describe_wait(self, report: LimitReport, counts: _Counts, whole: _Counts) -> str | None:
@@ -438,8 +443,8 @@ class _UsageReader:
         return _describe_permit_wait(report, counts, whole)
 
 
-def _advise(wait: KeyWait | None, waiting: int) -> str | None:
-    if wait is None or wait.cause in ("running", "queued") or not (waiting or wait.letter):
+def _advise(wait: KeyWait, waiting: int) -> str | None:
+    if wait.cause in ("running", "queued") or not (waiting or wait.letter):
         return None
     return f"Waiting for {wait.describe()}. Next step: {wait.advise()}"
 

@@ -95,8 +95,13 @@ def override_limit(
         override = LimitOverride(
             concurrency=concurrency, rate=rate, instead_of=(settings.concurrency, settings.rate)
         )
+    verb = "limit"
+    about = name if text is None else f"{name} key {text}"
+    if override is None:
+        verb = "reset"
+        about = f"limit {about}"
     with (
-        audited_action(plan, "limit", name if text is None else f"{name} key {text}") as entry,
+        audited_action(plan, verb, about, permission="limit") as entry,
         closing(FlowContext(plan)) as context,
     ):
         if rate is not None:
@@ -108,7 +113,8 @@ def override_limit(
         store.override_limit(target, override, merges=not replaces)
         overrides = store.limit_overrides()
         new_concurrency, new_rate = apply_limit_overrides(settings, overrides, name, own_key)
-        entry.outcome = describe_values(new_concurrency, new_rate)
+        values = describe_values(new_concurrency, new_rate)
+        entry.outcome = values if override else f"back to {values}"
         # This depends on the request too, so that repeating an interrupted change completes it.
         names_rate = rate is not None or override is None or new_rate != former_rate
         is_share = bool(own_key) and isinstance(settings, SharedLimit)

@@ -369,6 +369,8 @@ def _describe_held_keys(queue: str, held: list[HeldKey], oldest_s: float) -> Fin
         impact="Later calls with the same key do not start until that call has ended or is skipped.",
         message=f"{format_waiting_count(count)} behind {format_count(len(held), noun)}: {awaited}",
         fix=wait.advise(),
+        commands=wait.commands(),
+        remedies=(Remedy("skip", wait.task_id),),
         facts={"blocked": count, "keys": len(held)},
     )
 

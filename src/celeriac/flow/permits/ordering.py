@@ -71,13 +71,19 @@ class KeyWait(NamedTuple):
 
     def advise(self) -> str:
         """Return what an operator can do about it."""
-        task_id = shell_quote(self.task_id)
-        skip = f"to continue without it: celeriac skip {task_id}"
-        if self.letter is not None:
-            return f"fix the cause and replay it: celeriac dead replay {shell_quote(self.letter)}; {skip}"
+        first, skip = self.commands()
         if self.cause == "running":
-            return f"celeriac why {task_id}"
-        return f"see where it is: celeriac why {task_id}; {skip}"
+            return first
+        purpose = "see where it is" if self.letter is None else "fix the cause and replay it"
+        return f"{purpose}: {first}; to continue without it, skip it: {skip}"
+
+    def commands(self) -> tuple[str, str]:
+        """Return the command that replays or explains the call, and the one that skips it."""
+        task_id = shell_quote(self.task_id)
+        skip = f"celeriac skip {task_id}"
+        if self.letter is not None:
+            return f"celeriac dead replay {shell_quote(self.letter)}", skip
+        return f"celeriac why {task_id}", skip
 
 
 class HeldKey(NamedTuple):
