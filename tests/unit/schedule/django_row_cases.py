@@ -95,6 +95,16 @@ def test_entry_keeps_its_options_and_types_and_can_be_edited_in_the_admin(site):
     assert site.calls[-1].items() >= {**options, "args": [7], "priority": 5, "expires": 9}.items()
 
 
+def test_edit_of_only_the_keyword_arguments_in_the_admin_is_sent(site):
+    site.deploy(report={"args": [1], "kwargs": {"pages": 2}})
+    site.run()
+
+    update("report", kwargs='{"pages": 3}')
+    site.run()
+
+    assert site.calls[-1].items() >= {"args": [1], "kwargs": {"pages": 3}}.items()
+
+
 @pytest.mark.parametrize("has_row", [False, True])
 def test_lazy_argument_is_evaluated_for_each_call(site, has_row):
     if has_row:

@@ -134,19 +134,22 @@ def test_a_bound_task_keeps_its_signature_and_its_self():
         bound.delay()
 
 
-def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker():
+@pytest.mark.parametrize("error", [MemoryError, SystemExit])
+@pytest.mark.parametrize("caller", ["worker", "direct", "eager"])
+def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker(error, caller):
     app = shop()
 
-    @app.task(shared=False, name="big")
-    def big():
-        raise MemoryError("big")
+    @app.task(shared=False, name="die")
+    def die():
+        raise error
 
-    big.push_request(called_directly=False, is_eager=False)
+    expected = ProcessDied if caller == "worker" else error
+    die.push_request(called_directly=caller == "direct", is_eager=caller == "eager")
     try:
-        with pytest.raises(ProcessDied):
-            big.run()
+        with pytest.raises(expected):
+            die.run()
     finally:
-        big.pop_request()
+        die.pop_request()
 
 
 def test_builtin_exception_needs_no_module_name():
