@@ -651,6 +651,29 @@ def test_processes_with_a_renamed_entry_share_its_order(open_ledger, entries):
     assert new.run() == "a1 a2 a3 a4 a5"
 
 
+def test_an_entry_that_returns_in_a_rollback_keeps_its_order_when_it_is_renamed(open_ledger):
+    separate = ordered_by("shop.work", "shop.other")
+    first = open_ledger(**separate)
+    first.flow.sweeper.announce_own_limits_and_read_others()
+    first.send("a1")
+    assert first.run() == "a1"
+    merged = open_ledger(**ordered_by("shop.*"))
+    merged.flow.sweeper.announce_own_limits_and_read_others()
+    merged.send("a2")
+    assert merged.run() == "a2"
+
+    rolled_back = open_ledger(**separate)
+    rolled_back.errors["a3"] = ValueError()
+    rolled_back.send("a3")
+    assert rolled_back.run() == "a3"
+
+    renamed = open_ledger(**ordered_by("shop.w*", "shop.other"))
+    renamed.send("a4")
+    assert renamed.run() == ""
+    renamed.operator.replay(renamed.letter())
+    assert renamed.run() == "a3 a4"
+
+
 @pytest.mark.parametrize(
     ("before", "after"),
     [
