@@ -39,7 +39,7 @@ from celeriac.records import DeadLetterStore
 from celeriac.stores.sql import open_connection, open_engine
 from servers.postgres_server import DISPOSABLE, running_postgres
 from servers.redis_server import free_port, running_redis
-from support.backlogs import add_backlog
+from support.backlogs import add_backlog, add_overdue_keys
 from support.command_line import preload
 from support.waiting import eventually
 
@@ -63,6 +63,8 @@ OPERATIONS = (
     *("/failures/{fault}", "/queues/default", "/tasks/{middle}"),
     *("pause queue:q1", "resume queue:q1", "cancel {middle}"),
 )
+#: What reports on ordered keys. The notifier makes the same readings as `doctor`.
+KEY_OPERATIONS = ("scrape", "status", "limits", "doctor", "/", "/limits", "/doctor", "/queues/default")
 _QUEUES = ["default", "low", *(f"q{number}" for number in range(18))]
 _PLAN = f"""\
 [celeriac]
@@ -73,6 +75,12 @@ state = "{{state}}"
 queues = {json.dumps(_QUEUES)}
 [tasks."shop.limited"]
 concurrency = 1
+[tasks."shop.post"]
+key = "account"
+concurrency = 1
+ordered = true
+[sending]
+deadline = "10m"
 [records]
 """ + "".join(f"[queues.{name}]\n" for name in _QUEUES)
 _COPY_BLOCKED = """
@@ -113,6 +121,17 @@ def fill(folder: Path, tasks: int) -> dict[str, str]:
         return {"middle": f"{prefix}{ready // 2}", "fault": records.failure_groups(("waiting",))[0][0].id}
 
 
+def fill_with_keys(folder: Path, keys: int) -> dict[str, str]:
+    """Store two calls for each of many ordered keys. The first call of each is overdue."""
+
+    def post(account: str) -> None:
+        pass
+
+    task = create_app(read_plan(folder)).task(name="shop.post", ignore_result=True)(post)
+    add_overdue_keys(task, [f"account-{number}" for number in range(keys)])
+    return {}
+
+
 def _add_blocked_tasks(app: Any, count: int) -> None:
     """Block one task behind a limit, and copy it."""
 
@@ -151,7 +170,7 @@ def _add_blocked_tasks(app: Any, count: int) -> None:
 
 
 def perform(operation: str, folder: Path) -> Counter[str]:
-    """Run a command, or start a server and request one page. Return the work of SQLite and the memory added."""
+    """Run a command, or start a server and request one page. Return SQLite's work, CPU time and added memory."""
     os.chdir(folder)
     with (folder / "log").open("w") as log:
         for stream in (1, 2):
@@ -167,6 +186,7 @@ def perform(operation: str, folder: Path) -> Counter[str]:
     # The doctor reports that no worker is running.
     code = run(arguments)
     work["failed"] += code not in ((0, 1) if operation == "doctor" else (0,))
+    work["ms"] = round(time.process_time() * 1000)
     work["MB"] = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kb) // 1024
     return work
 
@@ -239,8 +259,10 @@ def _meter_postgres(url: str) -> Iterator[Counter[str]]:
         work["requests"], work["rows"] = (end - start for start, end in zip(before, read(), strict=True))
 
 
-def measure(broker: str, tasks: int, operations: Sequence[str]) -> Iterator[tuple[str, dict[str, int]]]:
-    """Yield the cost of each operation on a new installation with this many pending tasks."""
+def measure(
+    broker: str, fill_with: Callable[[Path, int], dict[str, str]], size: int, operations: Sequence[str]
+) -> Iterator[tuple[str, dict[str, int]]]:
+    """Yield the cost of each operation on a new installation of this size."""
     with TemporaryDirectory() as directory, ExitStack() as servers:
         folder = Path(directory)
         url, state = "sqlite:///broker.db", f"sqlite:///{folder}/records.db"
@@ -254,7 +276,7 @@ def measure(broker: str, tasks: int, operations: Sequence[str]) -> Iterator[tupl
             }
             url = state = servers.enter_context(running_postgres(settings)).url
         (folder / "celeriac.toml").write_text(_PLAN.format(broker=url, state=state))
-        names = in_child(fill, folder, tasks)
+        names = in_child(fill_with, folder, size)
         meter = {"redis": _meter_redis, "postgres": _meter_postgres}.get(broker)
         for operation in operations:
             with ExitStack() as stack:
@@ -278,15 +300,13 @@ def measure(broker: str, tasks: int, operations: Sequence[str]) -> Iterator[tupl
 @click.option(
     "--tasks", default=100_000, type=click.IntRange(20_000), help="N, the smaller number of pending tasks."
 )
-@click.option(
-    "--only",
-    multiple=True,
-    default=OPERATIONS,
-    type=click.Choice(OPERATIONS),
-    help="An operation to measure.",
-)
-def main(brokers: tuple[str, ...], tasks: int, only: tuple[str, ...]) -> None:
-    """Print the requests, the rows read and the peak memory of each operation, as a table for each broker."""
+@click.option("--keys", type=click.IntRange(1), help="Measure N ordered keys instead, such as 1000.")
+@click.option("--only", multiple=True, type=click.Choice(OPERATIONS), help="An operation to measure.")
+def main(brokers: tuple[str, ...], tasks: int, keys: int | None, only: tuple[str, ...]) -> None:
+    """Print the requests, the rows read and the peak memory of each operation, as a table for each broker.
+
+    With --keys, the CPU time takes the place of the memory.
+    """
     # The figures exclude imports, which do not depend on the data.
     for module in (
         "celeriac.console.application",
@@ -298,14 +318,28 @@ def main(brokers: tuple[str, ...], tasks: int, only: tuple[str, ...]) -> None:
     # A slow machine must not cut a page's reads short.
     relax_timeouts(pytest.MonkeyPatch())
     for broker in brokers or BROKERS:
-        small, rows = dict(measure(broker, tasks, only)), "Steps" if broker == "sqlite" else "Rows"
-        click.echo(f"\n{broker}\n\n| Operation | Requests, N | 10 N | {rows}, N | 10 N | MB, N | 10 N |")
-        click.echo("|---" + "|---:" * 6 + "|")
-        for operation, large in measure(broker, 10 * tasks, only):
-            costs = small[operation], large
-            cells = [f"{cost[name]:,}" for name in ("requests", "rows", "MB") for cost in costs]
-            note = " (failed)" if any(cost["failed"] for cost in costs) else ""
-            click.echo(f"| `{operation}`{note} | {' | '.join(cells)} |")
+        if keys is None:
+            _print_table(broker, fill, tasks, only or OPERATIONS, "MB")
+        else:
+            _print_table(broker, fill_with_keys, keys, only or KEY_OPERATIONS, "ms")
+
+
+def _print_table(
+    broker: str,
+    fill_with: Callable[[Path, int], dict[str, str]],
+    size: int,
+    operations: Sequence[str],
+    unit: str,
+) -> None:
+    small = dict(measure(broker, fill_with, size, operations))
+    rows = "Steps" if broker == "sqlite" else "Rows"
+    click.echo(f"\n{broker}\n\n| Operation | Requests, N | 10 N | {rows}, N | 10 N | {unit}, N | 10 N |")
+    click.echo("|---" + "|---:" * 6 + "|")
+    for operation, large in measure(broker, fill_with, 10 * size, operations):
+        costs = small[operation], large
+        cells = [f"{cost[name]:,}" for name in ("requests", "rows", unit) for cost in costs]
+        note = " (failed)" if any(cost["failed"] for cost in costs) else ""
+        click.echo(f"| `{operation}`{note} | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

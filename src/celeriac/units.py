@@ -140,6 +140,17 @@ def format_count(count: int, noun: str, singular_verb: str = "", plural_verb: st
     return (f"1 {noun} {singular_verb}" if count == 1 else f"{count:,} {noun}s {plural_verb}").strip()
 
 
+def format_uncertain_count(
+    count: int, noun: str, *, is_estimated: bool = False, is_partial: bool = False
+) -> str:
+    """Format a count such as "about 2,000 tasks", or "at least 2,000 tasks" if not all have been counted."""
+    if is_partial:
+        return f"at least {format_count(count, noun)}"
+    if is_estimated:
+        return f"about {format_count(count, noun)}"
+    return format_count(count, noun)
+
+
 def format_names(names: Sequence[str], at_most: int) -> str:
     """Format a list such as "a, b and 3 more"."""
     more = f" and {len(names) - at_most} more" if len(names) > at_most else ""

@@ -544,7 +544,7 @@ def test_a_missing_call_keeps_its_key_until_it_is_skipped(open_ledger):
     assert advice in finding.fix
     with pytest.raises(FlowError, match="no ordered key is waiting"):
         ledger.operator.skip([ledger.ids["a1"], ledger.ids["a2"]])
-    assert [key.waiting for key in read_held_keys(ledger.plan)] == [2]
+    assert [key.waiting for key in read_held_keys(ledger.plan).sample] == [2]
 
     ledger.operator.skip(ledger.ids["a1"])
     assert ledger.run() == "a2 a3"

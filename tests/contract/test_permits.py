@@ -397,6 +397,9 @@ def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: 
     place = queue.applicant("b").place
     assert permits.summarize_parked_groups(queue.name, place, classify) == [(queue.group, 2, place, 1, False)]
     assert queue.group in permits.groups_with_parked_tasks()
+    assert list(permits.iter_first_parked_of_each([queue.name, "unused"])) == [queue.stored("b")]
+    assert permits.read_first_parked_groups([queue.name, "unused"]) == {queue.name: queue.group}
+    assert permits.select_parked_tickets([queue.ticket(it) for it in "acd"]) == {queue.ticket("c")}
     assert permits.limits_of_parked_group(queue.group, 10) == [queue.name]
     assert [permits.remove_parked_task(queue.name, queue.ticket("b")) for _ in range(2)] == [True, False]
     assert permits.find_parked_task(queue.ticket("c")) == (queue.stored("c"), 0)

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
 from contextlib import closing
+from datetime import timedelta
 from typing import Any
 from uuid import uuid4
 
 import psycopg
 from redis import Redis
 
+from celeriac import send_many
+from celeriac.coordination.permits import UNLIMITED, ConcurrencyPermitRequest
+from celeriac.flow import get_flow_control
 from celeriac.plan.postgres import parse_broker_url
 from celeriac.transports.redis.keys import KeyNames
+from support.waiting import eventually
 
 _REDIS = """
 local delayed = ARGV[4] == '1' and redis.call('ZRANGE', KEYS[2], -1, -1, 'WITHSCORES')
@@ -70,3 +76,17 @@ def add_backlog(app: Any, count: int, queue: str = "default", **options: Any) ->
         with closing(sqlite3.connect(plan.folder / plan.broker.removeprefix("sqlite:///"))) as db, db:
             db.execute(_SQLITE, values)
     return prefix
+
+
+def add_overdue_keys(task: Any, keys: Sequence[str], calls: int = 2) -> None:
+    """Send calls of an ordered task for each key, and make the first call of each overdue."""
+    send_many(task.s(key) for key in keys for _ in range(calls))
+    context = get_flow_control(task.app).context
+    limits = context.permits.active_limit_names(context.names.permit_queue_name("task", ""), UNLIMITED)
+    turns = [
+        ConcurrencyPermitRequest(limit, 1, holder.ticket, 0)
+        for limit, holders in context.permits.read_holders(limits).items()
+        for holder in holders
+    ]
+    context.permits.reserve_permits(turns, timedelta(milliseconds=1))
+    eventually(lambda: context.permits.read_holders(limits[-1:])[limits[-1]][0].is_overdue)

@@ -21,7 +21,7 @@ from celeriac.cli.output import (
     print_table,
 )
 from celeriac.errors import CeleriacError
-from celeriac.units import format_count
+from celeriac.units import format_count, format_uncertain_count
 
 if TYPE_CHECKING:
     from celeriac.control.broker import QueueReport
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from celeriac.control.policies.limit_usage import LimitGroup, LimitReport
     from celeriac.control.storage.outbox import OutboxReport
     from celeriac.control.storage.spool import SpoolReport
-    from celeriac.flow.permits.ordering import HeldKey
+    from celeriac.flow.permits.ordering import HeldKeys
     from celeriac.pending import PendingCounts
     from celeriac.plan import Plan
     from celeriac.transports.admin import ConsumerState
@@ -100,10 +100,17 @@ def status_command(project: Project, as_json: bool) -> None:  # noqa: PLR0912 - 
                         "task": key.first.name,
                         "key": key.first.key,
                         "waiting": key.waiting,
+                        "is_estimated": key.is_estimated,
                         **key.wait._asdict(),
                     }
-                    for key in held_keys
+                    for key in held_keys.sample
                 ],
+                "ordered_key_totals": {
+                    "keys": held_keys.key_count,
+                    "waiting": held_keys.waiting,
+                    "is_estimated": held_keys.is_estimated,
+                    "is_partial": held_keys.is_partial,
+                },
                 "unseen": [str(gap) for gap in overview.census.gaps],
             }
         )
@@ -138,24 +145,33 @@ def status_command(project: Project, as_json: bool) -> None:  # noqa: PLR0912 - 
         echo(f"\n{error}", err=True)
 
 
-def _read_held_keys(plan: Plan, counts: PendingCounts) -> list[HeldKey]:
+def _read_held_keys(plan: Plan, counts: PendingCounts) -> HeldKeys:
     from celeriac.control.actions.skipping import read_held_keys
+    from celeriac.flow.permits.ordering import HeldKeys
 
     if not counts.known_task_count(reason="concurrency"):
-        return []
+        return HeldKeys()
     keys, error = _call_or_return_error(lambda: read_held_keys(plan))
-    if error is not None:
-        echo(error, err=True)
-    return keys or []
+    if keys is None:
+        echo(str(error), err=True)
+        return HeldKeys(is_partial=True)
+    return keys
 
 
-def _print_held_keys(keys: Sequence[HeldKey]) -> None:
-    for wait, count, first in keys[:_MAX_KEYS_SHOWN]:
+def _print_held_keys(keys: HeldKeys) -> None:
+    for wait, count, first, is_estimated in keys.sample[:_MAX_KEYS_SHOWN]:
         subject = f"Key {first.key} of {first.name}" if first.key else first.name
-        echo(f"\n{subject} has {format_count(count, 'ordered call')} waiting for {wait.describe()}.")
+        calls = format_uncertain_count(count, "ordered call", is_estimated=is_estimated)
+        echo(f"\n{subject} has {calls} waiting for {wait.describe()}.")
         echo(f"  {wait.advise()}")
-    if len(keys) > _MAX_KEYS_SHOWN:
-        echo("\nMore ordered keys are waiting. See `celeriac limits`.")
+    if keys.key_count > _MAX_KEYS_SHOWN:
+        calls = format_uncertain_count(
+            keys.waiting, "call", is_estimated=keys.is_estimated, is_partial=keys.is_partial
+        )
+        total = format_uncertain_count(keys.key_count, "ordered key", is_partial=keys.is_partial)
+        echo(f"\nIn all, {total} are standing still, with {calls} waiting. See `celeriac limits`.")
+    elif keys.is_partial:
+        echo("\nNot every ordered key could be examined, so some may be standing still unseen.")
 
 
 def _note_unlisted_queues(plan: Plan) -> None:
@@ -427,7 +443,11 @@ def _print_limits(groups: list[LimitGroup]) -> None:
         if report.advice:
             subject = report.name if report.key is None else f"{report.name}, {report.label}"
             echo(f"\n{subject}: {report.advice}")
-    if any(group.total.may_omit_keys for group in groups):
+    for group in groups:
+        if group.unlisted_parts:
+            unlisted = format_count(group.unlisted_parts, "more key")
+            echo(f"\nThe first row of {group.total.name} includes {unlisted} than are listed.")
+    if any(group.total.may_omit_keys and not group.unlisted_parts for group in groups):
         echo(
             "So many keys or tasks are waiting that some keys may be missing. Those that are next are listed."
         )

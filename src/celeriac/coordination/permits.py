@@ -370,6 +370,15 @@ class PermitStore(Protocol):
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
         """Return the first parked tasks of a limit."""
 
+    def iter_first_parked_of_each(self, limits: Sequence[str]) -> Iterator[ParkedMessage]:
+        """Yield the first parked task of each limit that has one. One request covers many limits."""
+
+    def read_first_parked_groups(self, limits: Sequence[str]) -> dict[str, str]:
+        """Return the group of the first parked task of each limit that has one, without reading messages."""
+
+    def select_parked_tickets(self, tickets: Sequence[str]) -> set[str]:
+        """Return those tickets that are parked at any limit."""
+
     def iter_parked_messages(
         self, prefix: str, groups: Sequence[str] | None = None
     ) -> Iterator[ParkedMessage]:

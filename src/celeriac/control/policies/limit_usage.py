@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -28,15 +28,15 @@ from celeriac.flow.interventions.overrides import (
 from celeriac.flow.key_names import RATE_KINDS, Kind, is_digest
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.permits.leases import key_of_run
-from celeriac.flow.permits.ordering import KeyWait, OrderedKeys
+from celeriac.flow.permits.ordering import KeyWait, OrderedKeys, list_permit_queues
 from celeriac.flow.throttling.charges import LimitPauses
 from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern, policy_for
 
-#: The maximum number of active limits of each kind that are read.
-_MAX_LIMITS_READ = 1000
+#: The keys that are listed under each limit, besides those with an override. Its totals include the others.
+_MAX_KEYS_LISTED = 1000
 #: The maximum number of messages that are read to count the tasks that are waiting for a rate.
 _MAX_DEFERRED_READ = 20_000
 #: How much of a shared limit's backlog is read to count it by key.
@@ -52,6 +52,7 @@ _ORDERED_WAITS = {
     "letter": "a dead letter",
 }
 _KINDS: tuple[Kind, ...] = ("task", "limit", "task_rate", "limit_rate")
+_SHARED_KINDS = ("limit", "limit_rate")
 
 
 class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,7 +67,7 @@ class LimitReport(msgspec.Struct, frozen=True, kw_only=True):
         is_changed: An override makes the limit differ from the plan.
         running: The number of running tasks.
         waiting: The number of tasks that are waiting for a permit or for the rate.
-        is_partial: Not every waiting task could be counted, so `waiting` is a lower bound.
+        is_partial: Not every task could be counted, so `waiting` and `running` are lower bounds.
         rates: The named rates.
         paused_s: How much longer a task has paused the limit.
         is_estimated: `waiting` comes from a sample, because many tasks are blocked.
@@ -120,12 +121,14 @@ class LimitGroup(msgspec.Struct, frozen=True, kw_only=True):
         planned: The plan's values, or None if the limit is not in the plan, and so cannot be changed.
         total: All of its tasks. Unless the limit is shared, its concurrency and rate are those of each part.
         parts: Its keys, or else the tasks that match its glob, longest backlog first.
+        unlisted_parts: The number of further ones, which are only included in `total`.
     """
 
     kind: Public[str]
     planned: Public[str | None]
     total: LimitReport
     parts: tuple[LimitReport, ...]
+    unlisted_parts: int = 0
 
     @property
     def is_shared(self) -> bool:
@@ -165,6 +168,19 @@ class _Counts:
     is_partial: bool = False
     usage: LimitUsage | None = None
     first_call: KeyWait | None = None
+
+    @property
+    def waiting(self) -> int:
+        return self.for_permit + self.for_rate
+
+    def add(self, kind: str, usage: LimitUsage, *, is_share: bool, is_estimated: bool) -> None:
+        self.is_estimated |= is_estimated
+        if kind in RATE_KINDS:
+            self.for_rate += usage.parked
+            return
+        self.for_permit += usage.parked
+        if not is_share:  # Those tasks also hold a permit of the whole limit.
+            self.running += usage.running
 
 
 def read_limit_groups(plan: Plan) -> list[LimitGroup]:
@@ -213,18 +229,36 @@ def describe_values(concurrency: int | None, rate: str | None) -> str:
     return ", ".join(f"{what} {value}" for what, value in values.items() if value)
 
 
-def part_of_queue(context: FlowContext, queue: str) -> LimitPart:
-    """Return what a permit queue counts. A limit that is declared only in code is its own entry."""
-    plan = context.plan
+def parts_of_queues(context: FlowContext, queues: Sequence[str]) -> dict[str, LimitPart]:
+    """Return what each permit queue counts. A limit that is declared only in code is its own entry."""
+    parts = {queue: _part_in_name(context, queue) for queue in queues}
+    digests = [queue for queue in queues if _has_digest_name(context, queue)]
+    for stored in context.permits.iter_first_parked_of_each(digests):
+        is_shared = context.names.parse_permit_queue_name(stored.limit)[0] in _SHARED_KINDS
+        with suppress(ValueError):
+            message = decode_stored_message(stored.message)
+            parts[stored.limit] = _part_of_task(
+                context.plan, message.name, message.key or "", is_shared=is_shared
+            )
+    return parts
+
+
+def _has_digest_name(context: FlowContext, queue: str) -> bool:
+    """Return whether only the messages in a permit queue show its key."""
+    subject = context.names.parse_permit_queue_name(queue)[1]
+    return is_digest(subject) and subject not in context.plan.limits
+
+
+def _part_in_name(context: FlowContext, queue: str) -> LimitPart:
     kind, subject = context.names.parse_permit_queue_name(queue)
-    is_shared = kind in ("limit", "limit_rate")
+    return _part_of_subject(context, kind, subject)
+
+
+def _part_of_subject(context: FlowContext, kind: str, subject: str) -> LimitPart:
+    plan = context.plan
+    is_shared = kind in _SHARED_KINDS
     if is_shared and subject in plan.limits:
         return LimitPart(subject, subject)
-    if is_digest(subject):
-        for stored in context.permits.first_parked_messages(queue, 1):
-            with suppress(ValueError):
-                message = decode_stored_message(stored.message)
-                return _part_of_task(plan, message.name, message.key or "", is_shared=is_shared)
     name, separator, key = subject.partition("=")
     if not is_shared:
         name = _present_name(context, name, separator)
@@ -253,6 +287,12 @@ def _busiest_first(report: LimitReport) -> tuple[int, int, str, str]:
     return -report.waiting, -report.running, report.name, report.key or ""
 
 
+def _rank(wait: KeyWait | None, waiting: int, running: int) -> tuple[bool, int, int]:
+    """Order keys by their claim to be listed: those with dead letters first, and then the busiest."""
+    has_letter = wait is not None and wait.letter is not None
+    return not has_letter, -waiting, -running
+
+
 class _UsageReader:
     def __init__(self, context: FlowContext) -> None:
         self._context = context
@@ -264,6 +304,8 @@ class _UsageReader:
             name: math.ceil(pauses.remaining(name).total_seconds()) for name in self._plan.limits
         }
         self._counts: dict[LimitPart, _Counts] = defaultdict(_Counts)
+        #: For each entry, the number of keys that are counted without being named.
+        self._unnamed_keys: Counter[str] = Counter()
         self._has_unread_keys = False
         self._has_unread_deferrals = False
 
@@ -275,7 +317,10 @@ class _UsageReader:
             self._count_permit_queues()
         if any(self._paused_s.values()) or any(each.rate or each.rates for each in self._declared.values()):
             self._count_deferred_tasks()
-        groups = map(self._build_group, {part.entry for part in self._counts})
+        parts: dict[str, list[LimitPart]] = defaultdict(list)
+        for part in self._counts:
+            parts[part.entry].append(part)
+        groups = [self._build_group(entry, parts[entry]) for entry in parts]
         return sorted(groups, key=lambda group: _busiest_first(group.total))
 
     def _counts_with_total(self, part: LimitPart) -> list[_Counts]:
@@ -284,38 +329,49 @@ class _UsageReader:
     def _count_permit_queues(self) -> None:
         context = self._context
         context.lines.load()
-        queues = list(dict.fromkeys(self._active_queues()))
-        waits = OrderedKeys(context).read_waits(queues)
-        for usage, is_estimated in context.permits.estimate_limit_usage(queues).items():
-            kind = context.names.parse_permit_queue_name(usage.limit)[0]
-            part = part_of_queue(context, usage.limit)
-            is_share = kind == "limit" and part.key is not None
-            for counts in self._counts_with_total(part):
-                counts.is_estimated |= is_estimated
-                if kind in RATE_KINDS:
-                    counts.for_rate += usage.parked
-                    continue
-                counts.for_permit += usage.parked
-                if not is_share:  # Those tasks also hold a permit of the whole limit.
-                    counts.running += usage.running
-            if kind not in RATE_KINDS:
-                self._counts[part].usage = usage
-                self._counts[part].first_call = waits.get(usage.limit)
-            if kind in ("limit", "limit_rate") and not is_share:
-                self._count_by_key(part, usage, is_rate=kind in RATE_KINDS)
-
-    def _active_queues(self) -> Iterator[str]:
-        names = self._context.names
-        permits = self._context.permits
+        queues = []
         for kind in _KINDS:
-            found = permits.active_limit_names(names.permit_queue_name(kind, ""), _MAX_LIMITS_READ)
-            self._has_unread_keys |= len(found) >= _MAX_LIMITS_READ
-            yield from found
-        if self._has_unread_keys:
-            # Among more keys than that, those with the longest waits matter most.
-            for label in permits.groups_with_parked_tasks():
-                if label.startswith(names.prefix) and names.parse_group_label(label).kind in _KINDS:
-                    yield from permits.limits_of_parked_group(label, _MAX_LIMITS_READ)
+            found, is_partial = list_permit_queues(context, kind)
+            queues += found
+            self._has_unread_keys |= is_partial
+        waits = OrderedKeys(context).read_waits(queues)
+        usages = context.permits.estimate_limit_usage(queues)
+        unnamed = self._choose_unnamed_queues(usages, waits)
+        parts = parts_of_queues(context, [usage.limit for usage in usages if usage.limit not in unnamed])
+        labels = context.permits.read_first_parked_groups(sorted(unnamed))
+        for usage, is_estimated in usages.items():
+            if usage.limit in parts:
+                self._count_queue(
+                    parts[usage.limit], usage, waits.get(usage.limit), is_estimated=is_estimated
+                )
+            elif usage.limit in labels:
+                self._count_unnamed_queue(labels[usage.limit], usage, is_estimated=is_estimated)
+
+    def _choose_unnamed_queues(self, usages: Iterable[LimitUsage], waits: Mapping[str, KeyWait]) -> set[str]:
+        """Return the queues whose keys are not worth the message that would have to be read for each."""
+        digests = [usage for usage in usages if _has_digest_name(self._context, usage.limit)]
+        digests.sort(key=lambda usage: _rank(waits.get(usage.limit), usage.parked, usage.running))
+        return {usage.limit for usage in digests[_MAX_KEYS_LISTED:]}
+
+    def _count_queue(
+        self, part: LimitPart, usage: LimitUsage, wait: KeyWait | None, *, is_estimated: bool
+    ) -> None:
+        kind = self._context.names.parse_permit_queue_name(usage.limit)[0]
+        is_share = kind == "limit" and part.key is not None
+        for counts in self._counts_with_total(part):
+            counts.add(kind, usage, is_share=is_share, is_estimated=is_estimated)
+        if kind not in RATE_KINDS:
+            self._counts[part].usage = usage
+            self._counts[part].first_call = wait
+        if kind in _SHARED_KINDS and not is_share:
+            self._count_by_key(part, usage, is_rate=kind in RATE_KINDS)
+
+    def _count_unnamed_queue(self, label: str, usage: LimitUsage, *, is_estimated: bool) -> None:
+        group = self._context.names.parse_group_label(label)
+        entry = _part_of_subject(self._context, group.kind, group.family).entry
+        total = self._counts[LimitPart(entry, entry)]
+        total.add(group.kind, usage, is_share=group.kind == "limit", is_estimated=is_estimated)
+        self._unnamed_keys[entry] += 1
 
     def _count_by_key(self, whole: LimitPart, usage: LimitUsage, *, is_rate: bool) -> None:
         """Attribute the tasks of a shared limit's queue to their keys."""
@@ -369,9 +425,23 @@ class _UsageReader:
                 ):
                     counts.for_rate += count
 
-    def _build_group(self, entry: str) -> LimitGroup:
+    def _choose_listed_parts(self, entry: str, parts: Sequence[LimitPart]) -> list[LimitPart]:
+        def rank(part: LimitPart) -> tuple[bool, int, int]:
+            counts = self._counts[part]
+            return _rank(counts.first_call, counts.waiting, counts.running)
+
+        ranked = sorted(parts, key=rank)
+        overridden = overrides_of_keys(self._declared.get(entry) or Policy(), self._overrides, entry)
+        return ranked[:_MAX_KEYS_LISTED] + [
+            part for part in ranked[_MAX_KEYS_LISTED:] if part.key in overridden
+        ]
+
+    def _build_group(self, entry: str, counted: Sequence[LimitPart]) -> LimitGroup:
         whole = LimitPart(entry, entry)
-        parts = [self._build_report(part) for part in self._counts if part.entry == entry and part != whole]
+        named = [part for part in counted if part != whole]
+        listed = self._choose_listed_parts(entry, named)
+        unlisted = len(named) - len(listed) + self._unnamed_keys[entry]
+        parts = [self._build_report(part, omits_keys=unlisted > 0) for part in listed]
         settings = self._declared.get(entry)
         if isinstance(settings, SharedLimit):
             kind = "fair" if settings.fair else "shared"
@@ -384,11 +454,12 @@ class _UsageReader:
         return LimitGroup(
             kind=kind,
             planned=None if settings is None else describe_values(settings.concurrency, settings.rate),
-            total=self._build_report(whole),
+            total=self._build_report(whole, omits_keys=unlisted > 0),
             parts=tuple(sorted(parts, key=_busiest_first)),
+            unlisted_parts=unlisted,
         )
 
-    def _build_report(self, part: LimitPart) -> LimitReport:
+    def _build_report(self, part: LimitPart, *, omits_keys: bool) -> LimitReport:
         counts = self._counts[part]
         settings = self._declared.get(part.entry) or Policy()
         concurrency, rate = apply_limit_overrides(settings, self._overrides, part.entry, part.key or "")
@@ -411,16 +482,19 @@ class _UsageReader:
             own_concurrency=own.concurrency if own else None,
             own_rate=own.rate if own else None,
             running=counts.running,
-            waiting=counts.for_permit + counts.for_rate,
+            waiting=counts.waiting,
             is_estimated=counts.is_estimated,
-            may_omit_keys=self._has_unread_keys or whole.is_partial,
+            may_omit_keys=omits_keys or self._has_unread_keys or whole.is_partial,
         )
         lacks_deferrals = self._has_unread_deferrals and report.rate_text is not None
         # A shared limit knows its own backlog, and each key of another limit does.
         if isinstance(settings, SharedLimit):
             lacks_parked = whole.is_partial and counts is not whole
         else:
-            lacks_parked = self._has_unread_keys and counts.usage is None and counts.for_permit > 0
+            may_be_unnamed = part.key is not None and self._unnamed_keys[part.entry] > 0
+            may_be_unread = self._has_unread_keys or may_be_unnamed
+            has_queues = bool(report.concurrency or report.rates)
+            lacks_parked = may_be_unread and has_queues and counts.usage is None
         wait = counts.first_call
         if wait is not None and (advice := _advise(wait, report.waiting)):
             report = replace(report, advice=advice, awaited_id=wait.task_id, awaited_letter=wait.letter)
@@ -444,7 +518,7 @@ class _UsageReader:
 
 
 def _advise(wait: KeyWait, waiting: int) -> str | None:
-    if wait.cause in ("running", "queued") or not (waiting or wait.letter):
+    if not wait.is_holding_key or not (waiting or wait.letter):
         return None
     return f"Waiting for {wait.describe()}. Next step: {wait.advise()}"
 

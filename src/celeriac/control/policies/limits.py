@@ -19,7 +19,7 @@ from celeriac.control.policies.limit_usage import (
     LimitReport,
     declared_limits,
     describe_values,
-    part_of_queue,
+    parts_of_queues,
     read_limit_groups,
     read_limit_usage_reports,
 )
@@ -150,7 +150,7 @@ def _active_queues(context: FlowContext, name: str, settings: Policy | SharedLim
         return {}
     prefix = context.names.permit_queue_name("task" if isinstance(settings, Policy) else "limit", "")
     queues = context.permits.active_limit_names(prefix, UNLIMITED)
-    parts = {queue: part_of_queue(context, queue) for queue in queues}
+    parts = parts_of_queues(context, queues)
     return {queue: part.key or "" for queue, part in parts.items() if part.entry == name}
 
 

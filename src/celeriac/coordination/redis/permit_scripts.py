@@ -108,6 +108,8 @@ _READING = (
     "tickets_from",
     "messages",
     "locate",
+    "places",
+    "first_members",
     "summarize",
     "count",
 )

@@ -287,6 +287,27 @@ class RedisPermitStore:
         (tickets,) = self._run_permit_script("tickets", [limit], count - 1)
         return list(self._load_parked_messages((limit, ticket.decode()) for ticket in tickets))
 
+    def iter_first_parked_of_each(self, limits: Sequence[str]) -> Iterator[ParkedMessage]:
+        for chunk in _split_into_chunks(limits):
+            tickets = self._run_permit_script("tickets", chunk, 0)
+            yield from self._load_parked_messages(_pair_limits_with_tickets(chunk, tickets))
+
+    def read_first_parked_groups(self, limits: Sequence[str]) -> dict[str, str]:
+        return {
+            limit: _ParkedTaskIndexEntry.decode(member.decode()).group
+            for chunk in _split_into_chunks(limits)
+            for limit, member in zip(chunk, self._run_permit_script("first_members", chunk), strict=True)
+            if member
+        }
+
+    def select_parked_tickets(self, tickets: Sequence[str]) -> set[str]:
+        return {
+            ticket
+            for chunk in _split_into_chunks(tickets)
+            for ticket, limit in zip(chunk, self._run_permit_script("places", [], *chunk), strict=True)
+            if limit
+        }
+
     def iter_parked_messages(
         self, prefix: str, groups: Sequence[str] | None = None
     ) -> Iterator[ParkedMessage]:

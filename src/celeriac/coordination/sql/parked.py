@@ -8,6 +8,7 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Select, func, select, tuple_
 
+from celeriac.coordination.sql.permit_rows import split_into_chunks
 from celeriac.coordination.sql.tables import IS_PARKED, limits, permits
 from celeriac.stores.sampling import estimate_counts
 
@@ -59,6 +60,22 @@ def count_parked_by_limit(connection: Connection, names: Sequence[str]) -> dict[
     )
     total = connection.execute(select(func.count()).select_from(any_parked.subquery())).scalar_one()
     at_most = COUNTED_MAX if total <= COUNTED_MAX else max(COUNTED_MAX // len(names), _COUNTED_MIN)
+    counts = _count_lines(connection, names, at_most)
+    long_lines = [name for name, count in counts.items() if count > at_most]
+    # A few long lines among many short ones are counted further.
+    if long_lines and COUNTED_MAX // len(long_lines) > at_most:
+        at_most = COUNTED_MAX // len(long_lines)
+        counts.update(_count_lines(connection, long_lines, at_most))
+    is_cut = any(count > at_most for count in counts.values())
+    estimates = _estimate_sizes(connection, "limit_name") if is_cut else Counter()
+    return {
+        name: (max(count, estimates[name]), True) if count > at_most else (count, False)
+        for name, count in counts.items()
+    }
+
+
+def _count_lines(connection: Connection, names: Sequence[str], at_most: int) -> dict[str, int]:
+    """Count the parked tasks of each limit, but stop after one more than `at_most`."""
     line = (
         select(_row.place)
         .where(_row.limit_name == limits.c.name, _row.is_running.is_(False), IS_PARKED)
@@ -66,13 +83,11 @@ def count_parked_by_limit(connection: Connection, names: Sequence[str]) -> dict[
         .limit(at_most + 1)
         .correlate(limits)
     )
-    size = select(func.count()).select_from(line.subquery()).scalar_subquery()
-    rows = connection.execute(select(limits.c.name, size).where(limits.c.name.in_(names))).all()
-    is_cut = any(count > at_most for _, count in rows)
-    estimates = _estimate_sizes(connection, "limit_name") if is_cut else Counter()
+    query = select(limits.c.name, select(func.count()).select_from(line.subquery()).scalar_subquery())
     return {
-        name: (max(count, estimates[name]), True) if count > at_most else (count, False)
-        for name, count in rows
+        name: count
+        for chunk in split_into_chunks(names)
+        for name, count in connection.execute(query.where(limits.c.name.in_(chunk)))
     }
 
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import ColumnElement, Connection, bindparam, exists, func, or_, select
+from sqlalchemy import ColumnElement, Connection, Select, bindparam, exists, func, or_, select
 
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
@@ -44,6 +44,8 @@ from celeriac.coordination.sql.tables import IS_HANDOFF, IS_PARKED, limits, perm
 from celeriac.coordination.sql.turns import oldest_place, place_of_row
 
 T = TypeVar("T")
+#: Messages can be large.
+_MESSAGES_PER_READ = 100
 _row = permits.c
 
 
@@ -120,6 +122,8 @@ class SqlPermitReader:
         return [found.get(name, LimitUsage(name, 0, 0, 0, 0)) for name in names]
 
     def estimate_limit_usage(self, names: Sequence[str]) -> dict[LimitUsage, bool]:
+        if not names:
+            return {}
         holders = (
             select(func.count()).where(_row.limit_name == limits.c.name, state).scalar_subquery()
             for state in (RUNNING, RESERVED)
@@ -127,8 +131,8 @@ class SqlPermitReader:
         query = select(limits.c.name, limits.c.most, *holders)
         found = {}
         with self._database.reading() as connection:
+            sizes = count_parked_by_limit(connection, names)
             for chunk in split_into_chunks(names):
-                sizes = count_parked_by_limit(connection, chunk)
                 for name, capacity, running, reserved in connection.execute(
                     query.where(limits.c.name.in_(chunk))
                 ):
@@ -175,6 +179,35 @@ class SqlPermitReader:
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
         return parse_parked_messages(self._fetch_rows(FIRST_PARKED.params(name=limit, count=count)))
+
+    def iter_first_parked_of_each(self, names: Sequence[str]) -> Iterator[ParkedMessage]:
+        tickets = self._read_column_of_first_parked(_row.who, names)
+        for chunk in split_into_chunks(list(tickets.values()), _MESSAGES_PER_READ):
+            for stored in parse_parked_messages(self._fetch_rows(_parked_with_tickets(STORED, chunk))):
+                if tickets.get(stored.limit) == stored.ticket:
+                    yield stored
+
+    def read_first_parked_groups(self, names: Sequence[str]) -> dict[str, str]:
+        return self._read_column_of_first_parked(_row.task_group, names)
+
+    def select_parked_tickets(self, tickets: Sequence[str]) -> set[str]:
+        return {
+            ticket
+            for chunk in split_into_chunks(tickets)
+            for (ticket,) in self._fetch_rows(_parked_with_tickets(select(_row.who), chunk))
+        }
+
+    def _read_column_of_first_parked(
+        self, column: ColumnElement[str], names: Sequence[str]
+    ) -> dict[str, str]:
+        first = select(column).where(_row.limit_name == limits.c.name, PARKED).order_by(*LINE_ORDER).limit(1)
+        query = select(limits.c.name, first.scalar_subquery())
+        return {
+            name: value
+            for chunk in split_into_chunks(names)
+            for name, value in self._fetch_rows(query.where(limits.c.name.in_(chunk)))
+            if value is not None
+        }
 
     def iter_parked_messages(
         self, prefix: str, groups: Sequence[str] | None = None
@@ -265,6 +298,11 @@ class SqlPermitReader:
     def _fetch_rows(self, query: Any) -> Sequence[Any]:
         with self._database.reading() as connection:
             return connection.execute(query).all()
+
+
+def _parked_with_tickets(query: Select[Any], tickets: Sequence[str]) -> Select[Any]:
+    # The bare condition would let the database choose an index of all parked tasks.
+    return query.where(_row.who.in_(tickets), func.coalesce(IS_PARKED, False))
 
 
 def _to_holder(row: ActiveRow, now: float) -> PermitHolder:

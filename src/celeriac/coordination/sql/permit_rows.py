@@ -47,9 +47,9 @@ class ActiveRow(NamedTuple):
 ACTIVE_COLUMNS = (_row.who, _row.is_running, _row.run, _row.place, _row.lapses_at, _row.message.is_not(None))
 
 
-def split_into_chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
-    """Yield `CHUNK` items at a time."""
-    return (items[start : start + CHUNK] for start in range(0, len(items), CHUNK))
+def split_into_chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
+    """Yield `size` items at a time."""
+    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def parse_parked_messages(rows: Iterable[Any]) -> list[ParkedMessage]:

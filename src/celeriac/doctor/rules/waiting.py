@@ -23,12 +23,13 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.readings.backlogs import longest_block_s
 from celeriac.doctor.readings.floods import Flood
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
-from celeriac.flow.permits.ordering import HeldKey
+from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.permits.ordering import HeldKeyGroup
 from celeriac.pending import BlockedReason
 from celeriac.plan import policy_for
 from celeriac.records import LetterCount
 from celeriac.redaction import redacted, shell_quote
-from celeriac.units import format_count, format_elapsed_seconds, format_local_time
+from celeriac.units import format_count, format_elapsed_seconds, format_local_time, format_uncertain_count
 
 #: A waiting task retries within this time after the cool-down, so a breaker that is open longer has no such task.
 _RETRY_WITHIN_S = 15.0
@@ -38,6 +39,7 @@ _LONG_BLOCKED_S = 60.0
 #: In a queue without `max_wait`, a pause without an end may have been forgotten after this long.
 _FORGOTTEN_S = 900.0
 _MAX_LISTED_LETTERS = 5
+_MAX_LISTED_CALLS = 3
 _STAGED = CallQuery(state="staged")
 #: For each reason why an ordered key stands still: what it waits for, the noun that counts those, and the location.
 _AWAITED = {
@@ -310,16 +312,15 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
         held = []
         if blocked.known_task_count(name, reason="concurrency"):
-            held = [key for key in snapshot.held_keys.result() if key.first.queue == name]
-        for cause in _AWAITED:
-            if keys := [key for key in held if key.wait.cause == cause]:
-                yield _describe_held_keys(name, keys, oldest_s)
+            held = [group for group in snapshot.held_keys.result().groups if group.queue == name]
+        for group in sorted(held, key=lambda group: group.cause != "letter"):
+            yield _describe_held_keys(group, oldest_s, is_partial=snapshot.held_keys.result().is_partial)
 
         for reason in _LIMITS:
             count = blocked.known_task_count(name, reason=reason)
             age_s = blocked.oldest_age_s(name, reason=reason) or 0.0
             if held and reason == "concurrency":
-                count -= sum(key.waiting for key in held)
+                count -= sum(group.waiting for group in held)
                 age_s = _oldest_wait_of_other_keys_s(snapshot, name, held)
             if count <= 0 or age_s <= tolerated_s:
                 continue
@@ -350,37 +351,50 @@ def _is_behind_key(snapshot: SystemSnapshot, task: str | None, reason: str) -> b
     return reason == "concurrency" and bool(policy_for(snapshot.plan, task or "").ordered)
 
 
-def _describe_held_keys(queue: str, held: list[HeldKey], oldest_s: float) -> Finding:
-    count = sum(key.waiting for key in held)
-    task = held[0].first.name
-    wait = held[0].wait
-    title, noun, place = _AWAITED[wait.cause]
-    awaited = format_short_name_list([key.wait.letter or key.wait.task_id for key in held])
-    is_trouble = wait.letter is not None or any(key.wait.late_s > oldest_s for key in held)
+def _describe_held_keys(group: HeldKeyGroup, oldest_s: float, *, is_partial: bool) -> Finding:
+    task = group.sample[0].first.name
+    wait = group.sample[0].wait
+    title, noun, place = _AWAITED[group.cause]
+    is_trouble = wait.letter is not None or group.late_s > oldest_s
+    waiting = format_waiting_count(group.waiting)
+    if is_partial:
+        waiting = f"at least {waiting}"
+    elif group.is_estimated:
+        waiting = f"about {waiting}"
+    awaited = format_uncertain_count(len(group.limits), noun, is_partial=is_partial)
+    ids = [key.wait.letter or key.wait.task_id for key in group.sample[:_MAX_LISTED_CALLS]]
+    if len(ids) < len(group.limits):
+        ids.append(f"{len(group.limits) - len(ids):,} more")
     return Finding(
-        at=f"queue {queue} ({place})",
+        at=f"queue {group.queue} ({place})",
         title=f"{task} is waiting for {title}",
         level="trouble" if is_trouble else "advice",
         task=task,
-        affected=count,
+        affected=group.waiting,
         unit="blocked call",
-        calls=CallQuery(queue=queue, state="blocked"),
-        subject=Subject("dead-letters") if wait.letter else Subject("queue", queue),
+        calls=CallQuery(queue=group.queue, state="blocked"),
+        subject=Subject("dead-letters") if wait.letter else Subject("queue", group.queue),
         impact="Later calls with the same key do not start until that call has ended or is skipped.",
-        message=f"{format_waiting_count(count)} behind {format_count(len(held), noun)}: {awaited}",
+        message=f"{waiting} behind {awaited}: {format_short_name_list(ids)}",
         fix=wait.advise(),
         commands=wait.commands(),
         remedies=(Remedy("skip", wait.task_id),),
-        facts={"blocked": count, "keys": len(held)},
+        facts={"blocked": group.waiting, "keys": len(group.limits)},
     )
 
 
-def _oldest_wait_of_other_keys_s(snapshot: SystemSnapshot, queue: str, held: list[HeldKey]) -> float:
-    keys = {key.first.key for key in held}
+def _oldest_wait_of_other_keys_s(snapshot: SystemSnapshot, queue: str, held: list[HeldKeyGroup]) -> float:
+    names = StoreKeyNames(snapshot.plan.name)
+    lines = snapshot.held_keys.result().lines
+    limits = {limit for group in held for limit in group.limits}
+
+    def is_held(key: str) -> bool:
+        return any(names.permit_queue_name("task", line + key) in limits for line in lines)
+
     others = [
         task.sent_at or snapshot.now
         for task in snapshot.blocked_tasks.result()
-        if (task.queue, task.reason) == (queue, "concurrency") and task.key not in keys
+        if (task.queue, task.reason) == (queue, "concurrency") and not is_held(task.key or "")
     ]
     return snapshot.now - min(others, default=snapshot.now)
 

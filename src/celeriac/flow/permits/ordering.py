@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -15,11 +15,13 @@ from celeriac.coordination.permits import (
     NO_PLACE,
     UNLIMITED,
     ConcurrencyPermitRequest,
+    LimitUsage,
     PermitHolder,
     task_id_of_ticket,
 )
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.key_names import Kind
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id, ticket_of
 from celeriac.flow.permits.lines import line_of_subject
 from celeriac.message import TaskMessage
@@ -27,10 +29,12 @@ from celeriac.pending.store import WaitCause
 from celeriac.redaction import shell_quote
 
 _INDEFINITELY = timedelta(days=36_500)
-#: Describing a key takes a request.
+#: Reports count this many keys of each kind of limit. One request covers several hundred.
+_MAX_KEYS_COUNTED = 20_000
+#: Among more keys than that, reports add those of this many of the oldest calls of each entry and queue.
+_MAX_CALLS_EXAMINED = 1000
+#: Describing a key means reading a message.
 _MAX_KEYS_DESCRIBED = 200
-#: Stalled keys are looked for among this many of the oldest calls of each entry and queue.
-_MAX_CALLS_EXAMINED = 10_000
 
 
 class LetterHold(NamedTuple):
@@ -57,6 +61,11 @@ class KeyWait(NamedTuple):
     cause: WaitCause
     letter: str | None = None
     late_s: float = 0.0
+
+    @property
+    def is_holding_key(self) -> bool:
+        """Whether the key is standing still, and not just busy."""
+        return self.cause not in ("running", "queued")
 
     def describe(self) -> str:
         """Return the phrase that follows "waiting for"."""
@@ -87,11 +96,89 @@ class KeyWait(NamedTuple):
 
 
 class HeldKey(NamedTuple):
-    """A key that is waiting for a dead letter or a delayed call, the number of its calls, and the first of them."""
+    """A key that is waiting for a dead letter or a delayed call.
+
+    Attributes:
+        waiting: The number of its calls that are waiting.
+        first: The first of them.
+        is_estimated: `waiting` comes from a sample.
+    """
 
     wait: KeyWait
     waiting: int
     first: TaskMessage
+    is_estimated: bool = False
+
+
+class HeldKeyGroup(NamedTuple):
+    """The keys of one queue that are standing still for the same cause.
+
+    Attributes:
+        limits: The names of their permit queues.
+        waiting: The number of calls that are waiting at all of them.
+        is_estimated: `waiting` comes from a sample.
+        late_s: The longest time for which one of their calls has been overdue.
+        sample: Those with the most calls, of which there is at least one.
+    """
+
+    queue: str
+    cause: WaitCause
+    limits: frozenset[str]
+    waiting: int
+    is_estimated: bool
+    late_s: float
+    sample: list[HeldKey]
+
+
+class HeldKeys(NamedTuple):
+    """The ordered keys that are standing still while calls wait behind them.
+
+    Attributes:
+        lines: The ordered lines that have waiting calls.
+        is_partial: Too many keys are in use to examine them all, so the counts are lower bounds.
+    """
+
+    groups: Sequence[HeldKeyGroup] = ()
+    lines: frozenset[str] = frozenset()
+    is_partial: bool = False
+
+    @property
+    def key_count(self) -> int:
+        """The number of keys."""
+        return sum(len(group.limits) for group in self.groups)
+
+    @property
+    def waiting(self) -> int:
+        """The number of calls that are waiting at all keys."""
+        return sum(group.waiting for group in self.groups)
+
+    @property
+    def is_estimated(self) -> bool:
+        """Whether `waiting` comes from a sample."""
+        return any(group.is_estimated for group in self.groups)
+
+    @property
+    def sample(self) -> list[HeldKey]:
+        """Some of the keys. Those with dead letters come first, and then those with the most calls."""
+        keys = [key for group in self.groups for key in group.sample]
+        return sorted(keys, key=lambda key: (key.wait.letter is None, -key.waiting))
+
+
+def list_permit_queues(context: FlowContext, kind: Kind) -> tuple[list[str], bool]:
+    """Return a bounded number of the permit queues of one kind, and whether there may be others."""
+    names = context.names
+    permits = context.permits
+    queues = permits.active_limit_names(names.permit_queue_name(kind, ""), _MAX_KEYS_COUNTED + 1)
+    if len(queues) <= _MAX_KEYS_COUNTED:
+        return queues, False
+    # Those with the longest waits matter most.
+    for label in permits.groups_with_parked_tasks():
+        if label.startswith(names.prefix) and names.parse_group_label(label).kind == kind:
+            queues += permits.limits_of_parked_group(label, _MAX_CALLS_EXAMINED)
+    if kind == "task":
+        holds = LetterHolds(context)
+        queues += map(holds.limit_of, holds.read())
+    return list(dict.fromkeys(queues)), True
 
 
 class LetterHolds:
@@ -194,64 +281,90 @@ class OrderedKeys:
 
     def read_waits(self, limits: Sequence[str]) -> dict[str, KeyWait]:
         """Return what each of these permit queues is waiting for, omitting those that are free or not ordered."""
-        self._context.lines.load()
-        lines = self._context.lines.ordered_names()
+        permits = self._context.permits
         letters = {self._holds.limit_of(hold): hold.letter for hold in self._holds.read()}
-        ordered = [limit for limit in limits if limit in letters or self._belongs_to(limit, lines)]
+        ordered = self._select_ordered(limits) | letters.keys()
+        holders = permits.read_holders([limit for limit in limits if limit in ordered])
+        turns = {limit: found[0] for limit, found in holders.items() if found}
+        parked = permits.select_parked_tickets([turn.ticket for turn in turns.values() if turn.is_overdue])
         return {
-            limit: self._explain(holders[0], letters.get(limit))
-            for limit, holders in self._context.permits.read_holders(ordered).items()
-            if holders
+            limit: _explain(turn, letters.get(limit), is_parked=turn.ticket in parked)
+            for limit, turn in turns.items()
         }
 
-    def find_held_keys(self) -> list[HeldKey]:
-        """Return the keys that are standing still and at which the most calls wait, without creating the store."""
+    def find_held_keys(self) -> HeldKeys:
+        """Count the keys that are standing still, and describe some of them, without creating the store."""
         if not self._context.steering.reader.get().may_have_permit_queues():
-            return []
+            return HeldKeys()
         permits = self._context.permits
-        waits = self.read_waits(self._limits_with_old_calls())
-        held = [limit for limit, wait in waits.items() if wait.cause not in ("running", "queued")]
-        usages = sorted(permits.estimate_limit_usage(held), key=lambda usage: -usage.parked)
-        return [
-            HeldKey(waits[usage.limit], usage.parked, decode_stored_message(first.message))
-            for usage in usages[:_MAX_KEYS_DESCRIBED]
-            for first in permits.first_parked_messages(usage.limit, 1)
+        lines = self._lines_with_waiting_calls()
+        if not lines and not self._holds.read():
+            return HeldKeys()
+        limits, is_partial = list_permit_queues(self._context, "task")
+        waits = {limit: wait for limit, wait in self.read_waits(limits).items() if wait.is_holding_key}
+        labels = permits.read_first_parked_groups(list(waits))
+        usages: dict[tuple[str, WaitCause], dict[LimitUsage, bool]] = defaultdict(dict)
+        for usage, is_estimated in permits.estimate_limit_usage(list(labels)).items():
+            group = self._names.parse_group_label(labels[usage.limit])
+            usages[group.queue, waits[usage.limit].cause][usage] = is_estimated
+        groups = [
+            self._summarize(queue, cause, usages[queue, cause], waits) for queue, cause in sorted(usages)
         ]
+        return HeldKeys([group for group in groups if group.sample], frozenset(lines), is_partial)
 
-    def _limits_with_old_calls(self) -> list[str]:
-        permits = self._context.permits
+    def _summarize(
+        self, queue: str, cause: WaitCause, usages: Mapping[LimitUsage, bool], waits: Mapping[str, KeyWait]
+    ) -> HeldKeyGroup:
+        longest = sorted(usages, key=lambda usage: (-usage.parked, usage.limit))[:_MAX_KEYS_DESCRIBED]
+        stored = self._context.permits.iter_first_parked_of_each([usage.limit for usage in longest])
+        first_calls = {first.limit: decode_stored_message(first.message) for first in stored}
+        return HeldKeyGroup(
+            queue=queue,
+            cause=cause,
+            limits=frozenset(usage.limit for usage in usages),
+            waiting=sum(usage.parked for usage in usages),
+            is_estimated=any(usages.values()),
+            late_s=max(waits[usage.limit].late_s for usage in usages),
+            sample=[
+                HeldKey(waits[usage.limit], usage.parked, first_calls[usage.limit], usages[usage])
+                for usage in longest
+                if usage.limit in first_calls
+            ],
+        )
+
+    def _lines_with_waiting_calls(self) -> set[str]:
+        labels = self._context.permits.groups_with_parked_tasks()
+        groups = [
+            self._names.parse_group_label(label) for label in labels if label.startswith(self._names.prefix)
+        ]
         self._context.lines.load()
-        lines = self._context.lines.ordered_names()
-        limits = set(map(self._holds.limit_of, self._holds.read()))
-        for label in permits.groups_with_parked_tasks():
-            if label.startswith(self._names.prefix) and self._names.parse_group_label(label).family in lines:
-                limits.update(permits.limits_of_parked_group(label, _MAX_CALLS_EXAMINED))
-        return sorted(limits)
+        return self._context.lines.ordered_names() & {group.family for group in groups}
 
-    def _belongs_to(self, limit: str, lines: set[str]) -> bool:
-        kind, subject = self._names.parse_permit_queue_name(limit)
-        if kind != "task" or not lines:
-            return False
-        if (line := line_of_subject(subject)) is not None:
-            return line in lines
-        for first in self._context.permits.first_parked_messages(limit, 1):
-            with suppress(ValueError):
-                return self._context.lines.is_ordered(decode_stored_message(first.message).name)
-        return False
+    def _select_ordered(self, limits: Sequence[str]) -> set[str]:
+        self._context.lines.load()
+        ordered_lines = self._context.lines.ordered_names()
+        if not ordered_lines:
+            return set()
+        lines = {}
+        for limit in limits:
+            kind, subject = self._names.parse_permit_queue_name(limit)
+            if kind == "task":
+                lines[limit] = line_of_subject(subject)
+        digests = [limit for limit, line in lines.items() if line is None]
+        for limit, label in self._context.permits.read_first_parked_groups(digests).items():
+            lines[limit] = self._names.parse_group_label(label).family
+        return {limit for limit, line in lines.items() if line in ordered_lines}
 
-    def _explain(self, holder: PermitHolder, letter: str | None) -> KeyWait:
-        task_id = task_id_of_ticket(holder.ticket)
-        if letter is not None:
-            return KeyWait(task_id, "letter", letter)
-        if holder.state == "running":
-            return KeyWait(task_id, "running")
-        if holder.expires_in_s > LOST_RUN_RESERVATION.total_seconds():
-            return KeyWait(task_id, "scheduled")
-        # A call that a pause or another limit is holding back is not late.
-        if holder.is_overdue and not self._is_parked(holder.ticket):
-            return KeyWait(task_id, "late", late_s=-holder.expires_in_s)
-        return KeyWait(task_id, "queued")
 
-    def _is_parked(self, ticket: str) -> bool:
-        found = self._context.permits.find_parked_task(ticket)
-        return found is not None and found[0].ticket == ticket
+def _explain(holder: PermitHolder, letter: str | None, *, is_parked: bool) -> KeyWait:
+    task_id = task_id_of_ticket(holder.ticket)
+    if letter is not None:
+        return KeyWait(task_id, "letter", letter)
+    if holder.state == "running":
+        return KeyWait(task_id, "running")
+    if holder.expires_in_s > LOST_RUN_RESERVATION.total_seconds():
+        return KeyWait(task_id, "scheduled")
+    # A call that a pause or another limit is holding back is not late.
+    if holder.is_overdue and not is_parked:
+        return KeyWait(task_id, "late", late_s=-holder.expires_in_s)
+    return KeyWait(task_id, "queued")
