@@ -18,7 +18,7 @@ from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.revocations import store_revocations
 from celeriac.flow.messages import permit_ticket_of_task_id
-from celeriac.flow.permits.ordering import HeldKey, OrderedKeys
+from celeriac.flow.permits.ordering import HeldKeys, OrderedKeys
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from celery import Celery
 
 
-def read_held_keys(plan: Plan) -> list[HeldKey]:
-    """Return the ordered keys that wait for a dead letter, a retry or an overdue call, the longest line first.
+def read_held_keys(plan: Plan) -> HeldKeys:
+    """Return the ordered keys that wait for a dead letter, a retry or an overdue call.
 
     Raises:
         CoordinationError: If the coordination store is unavailable.
