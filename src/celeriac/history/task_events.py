@@ -25,8 +25,8 @@ from kombu.utils.encoding import str_to_bytes
 from celeriac.errors import MessageTooBig
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.history.calls import encode_call
-from celeriac.history.canvas import upcoming_canvas_tasks
 from celeriac.message import TaskMessage, wire
+from celeriac.message.canvas import upcoming_canvas_tasks
 from celeriac.message.description import describe
 from celeriac.message.received import received_headers
 from celeriac.observe import usage

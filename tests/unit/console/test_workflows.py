@@ -10,7 +10,7 @@ from celeriac.app.pending.broker import BrokerPendingStore
 from celeriac.control import cancelling
 from celeriac.control.actions import workflows
 from celeriac.control.listing.following import CanvasTasks, follow_ids
-from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
+from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.plan import Records, Security
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
 from celeriac.security.encryption import new_key

@@ -14,7 +14,7 @@ from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint, suggest_why
 from celeriac.errors import BrokerError
-from celeriac.history.canvas import callback_ids, upcoming_stage_ids, upcoming_task_ids
+from celeriac.message.canvas import callback_ids, upcoming_stage_ids, upcoming_task_ids
 from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore

@@ -22,7 +22,7 @@ from celeriac.control.listing.membership import (
 )
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
-from celeriac.history.canvas import (
+from celeriac.message.canvas import (
     MAX_STEPS,
     callback_ids,
     enclosing_canvas_ids,

@@ -19,8 +19,8 @@ from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.revoking import to_kombu_message
 from celeriac.control.runs import History
 from celeriac.errors import CeleriacError
-from celeriac.history.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.message import TaskMessage
+from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.plan import Plan
 from celeriac.records import RUN_STATES, PlannedStep, RunFilter, RunRecord
 from celeriac.security import message_guard_of
