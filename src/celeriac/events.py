@@ -205,9 +205,8 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         'directory, set CELERIAC_PLAN to the plan file, or call create_app("/path/to/celeriac.toml")',
     ),
     "app.early_tasks": (
-        logging.WARNING,
-        "these tasks were bound before the app was adopted and are acked before they run, so a dying worker "
-        "loses them: {tasks}",
+        logging.INFO,
+        "these tasks were bound before the app was adopted, and now have the plan's late acknowledgement: {tasks}",
     ),
     "app.overrules_plan": (logging.WARNING, "the app sets {setting} itself, which overrides {plan}"),
     "letter.unwritten": (
