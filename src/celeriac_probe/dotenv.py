@@ -1,4 +1,7 @@
-"""A parser for `.env` files that tolerates the encodings and line endings of common editors.
+"""The reader of environment files. It tolerates the encodings and line endings of common editors.
+
+The shell, Compose and systemd each have their own rules for these files. `read` returns the value on which the shell
+and Compose agree, and warns about any other line. `read_as_systemd` follows systemd's rules.
 
 `python -m celeriac_probe.dotenv FILE` prints the variables as shell `export` statements, which a project's Makefile
 evaluates before every command. The module is in this package because it must start as quickly as a probe.
@@ -11,10 +14,10 @@ import os
 import re
 import sys
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from shlex import quote
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 #: Byte-order marks. UTF-32 is tested first, because its mark begins with that of UTF-16.
 _BYTE_ORDER_MARKS = (
@@ -44,9 +47,37 @@ _ASSIGNMENT = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _BLANK_OR_COMMENT = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
-_REFERENCE = re.compile(
-    r'\\(?P<escaped>[\\"$`])|\$\{(?P<braced>\w+)(?::-(?P<default>[^}]*))?\}|\$(?P<bare>[A-Za-z_]\w*)'
+_SPECIAL = re.compile(
+    r"""\\(?P<escaped>[\\"$`\n])
+    |\$\{(?P<braced>[A-Za-z_]\w*)(?P<operator>\}|:?[-+?])
+    |\$(?P<bare>[A-Za-z_]\w*)
+    |(?P<unclear>[\\`]|\$(?=[\w$({\[*@#?!-]))
+    |(?P<closing>\})""",
+    re.VERBOSE,
 )
+#: What a shell does not take literally outside quotes.
+_SHELL_SYNTAX = re.compile(r"""[\s;&|<>()'"]|(?:^|:)~""")
+_BRACED_REFERENCE = re.compile(r"""\$\{[^}'"]*\}""")
+_MAX_NESTING = 20
+_BACKSLASH = "the shell and Compose treat its backslash differently"
+
+#: A comment, or a line with an optional value. The value is any number of quoted parts, and then an unquoted one.
+_SYSTEMD_LINE = re.compile(
+    r"""\s*(?:[#;][^\n]*|(?P<name>[^=\n]*)(?:=
+    (?P<quoted>(?:[ \t]*(?:'[^']*'?|"(?:[^"\\]|\\.)*"?))*)
+    [ \t]*(?P<plain>(?:[ \t]*(?:[^ \t\\\n]|\\.))*))?)""",
+    re.VERBOSE | re.DOTALL,
+)
+_SYSTEMD_QUOTED_PART = re.compile(r"""'(?P<single>[^']*)'?|"(?P<double>(?:[^"\\]|\\.)*)"?""", re.DOTALL)
+
+
+class _Variable(NamedTuple):
+    """An assignment. `doubts` has the reasons why another tool would read another value."""
+
+    name: str
+    value: str
+    line: int
+    doubts: list[str]
 
 
 def decode_file_bytes(raw: bytes) -> str:
@@ -79,20 +110,52 @@ def find_unprintable_character(text: str, allowed: str = "") -> str | None:
     )
 
 
-def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables of a `.env` file, as a shell would set them.
+def read(path: Path, environ: Mapping[str, str], *, warns: bool = True) -> dict[str, str]:
+    """Return the variables of an environment file.
 
-    `$NAME` and `${NAME:-default}` refer to earlier lines, or else to `environ`.
+    Args:
+        path: The file. Unless its name is `.env` or `.env.*`, it may be a unit's, and is compared with systemd too.
+        environ: The values for `$NAME` and `${NAME:-default}`, unless an earlier line sets that variable.
+        warns: Whether to print PLAN-411 for each value that another tool would read differently.
 
     Raises:
         PlanError: PLAN-026 if the file cannot be read, or PLAN-027 if a line is not an assignment.
     """
+    text = _read_text(path)
+    variables = {variable.name: variable for variable in _parse(path, text, environ)}
+    values = {name: variable.value for name, variable in variables.items()}
+    if not warns:
+        return values
+    by_systemd = values
+    if path.name != ".env" and not path.name.startswith(".env."):
+        by_systemd = _parse_as_systemd(text)
+    for variable in variables.values():
+        if variable.doubts:
+            _warn_of_doubt(path, variable, variable.doubts[0])
+        elif by_systemd.get(variable.name) != variable.value:
+            _warn_of_doubt(path, variable, "systemd knows no `export`, references or comments after a value")
+    return values
+
+
+def read_as_systemd(path: Path) -> dict[str, str]:
+    """Return the variables of a unit's `EnvironmentFile`. Like systemd, expand nothing and skip invalid lines.
+
+    Raises:
+        PlanError: PLAN-026 if the file cannot be read.
+    """
+    return _parse_as_systemd(_read_text(path))
+
+
+def _read_text(path: Path) -> str:
     try:
-        text = decode_file_bytes(path.read_bytes())
+        return decode_file_bytes(path.read_bytes())
     except OSError as error:
         _raise_unreadable_file(path, None, error.strerror or str(error))
     except UnicodeDecodeError as error:
         _raise_unreadable_file(path, error.object.count(b"\n", 0, error.start) + 1, "it is not UTF-8 text")
+
+
+def _parse(path: Path, text: str, environ: Mapping[str, str]) -> Iterator[_Variable]:
     found: dict[str, str] = {}
     at = 0
     while at < len(text):
@@ -103,32 +166,148 @@ def read(path: Path, environ: Mapping[str, str]) -> dict[str, str]:
         assignment = _ASSIGNMENT.match(text, at)
         if assignment is None:
             _raise_invalid_line(path, line, _invalid_line_reason(text[at:].partition("\n")[0]))
-        value = _expand_variables_in_value(assignment, {**environ, **found})
+        name = assignment["name"]
+        reader = _ValueReader(assignment, found, environ)
+        value = reader.read()
         if char := find_unprintable_character(value, _UNPRINTABLE_ALLOWED_IN_VALUES):
-            _raise_invalid_line(path, line, f"the value of {assignment['name']} holds a {char}")
+            _raise_invalid_line(path, line, f"the value of {name} holds a {char}")
         if value[:1] in _TYPOGRAPHIC_QUOTES and value:
-            _raise_invalid_line(path, line, f"the value of {assignment['name']} is in typographic quotes")
-        found[assignment["name"]] = value
+            _raise_invalid_line(path, line, f"the value of {name} is in typographic quotes")
+        found[name] = value
+        yield _Variable(name, value, line, reader.doubts)
         at = assignment.end()
+
+
+class _ValueReader:
+    """Expands the value of one assignment, and collects the reasons why another tool would read another value."""
+
+    def __init__(
+        self, assignment: re.Match[str], earlier: Mapping[str, str], environ: Mapping[str, str]
+    ) -> None:
+        self.doubts: list[str] = []
+        self._assignment = assignment
+        self._earlier = earlier
+        self._environ = environ
+        self._is_quoted = assignment["double"] is not None
+        self._text = assignment["double"] or assignment["plain"] or ""
+        self._position = 0
+
+    def read(self) -> str:
+        single = self._assignment["single"]
+        if single is None:
+            value = self._expand(depth=0)
+        else:
+            value = single
+        if single is not None and single.endswith("\\"):
+            self.doubts.append(_BACKSLASH)
+        if re.match(r"[^=]*(?:[^\S\n]=|=[^\S\n]+[^\s#])", self._assignment[0]):
+            self.doubts.append("a shell allows no space around the =")
+        if re.match(r"[^=]*=[^\S\n]+#", self._assignment[0]):
+            self.doubts.append("Compose takes the comment after an empty value for the value")
+        if not self._is_quoted and _SHELL_SYNTAX.search(_BRACED_REFERENCE.sub("x", self._text)):
+            self.doubts.append("a shell interprets spaces, quotes and characters such as & and ~")
+        return value
+
+    def _expand(self, depth: int) -> str:
+        """Expand the text up to its end or, inside a reference, up to the closing brace."""
+        parts = []
+        while special := _SPECIAL.search(self._text, self._position):
+            parts.append(self._text[self._position : special.start()])
+            self._position = special.end()
+            if special["closing"] and depth:
+                return "".join(parts)
+            parts.append(self._resolve(special, depth))
+        if depth:
+            self.doubts.append("it has a reference without a closing brace")
+        parts.append(self._text[self._position :])
+        self._position = len(self._text)
+        return "".join(parts)
+
+    def _resolve(self, special: re.Match[str], depth: int) -> str:
+        if special["escaped"]:
+            return self._unescape(special["escaped"])
+        if special["braced"]:
+            return self._resolve_braced(special, depth)
+        if special["bare"]:
+            value = self._look_up(special["bare"])
+            if value is not None:
+                return value
+            # A password may contain a dollar sign, so the text is kept.
+            self.doubts.append(
+                "the shell and Compose remove a $ and the word after it, which names no variable"
+            )
+        elif special["unclear"] == "\\":
+            self.doubts.append(_BACKSLASH)
+        elif special["unclear"]:
+            self.doubts.append(f"the shell and Compose do not both take its {special['unclear']} literally")
+        return special[0]
+
+    def _unescape(self, character: str) -> str:
+        if not self._is_quoted:
+            self.doubts.append(_BACKSLASH)
+            return f"\\{character}"
+        if character in "`\n":
+            self.doubts.append(_BACKSLASH)
+        return character.replace("\n", "")
+
+    def _resolve_braced(self, reference: re.Match[str], depth: int) -> str:
+        name = reference["braced"]
+        operator = reference["operator"]
+        value = self._look_up(name)
+        if operator == "}":
+            return value or ""
+        if depth == _MAX_NESTING or "}" not in self._text[self._position :]:
+            self.doubts.append("it has a reference that is not closed, or is nested too deeply")
+            return reference[0]
+        word = self._expand(depth + 1)
+        is_missing = value is None or (value == "" and operator.startswith(":"))
+        if operator.endswith("+"):
+            return "" if is_missing else word
+        if not is_missing:
+            return value or ""
+        if operator.endswith("-"):
+            return word
+        self.doubts.append(f"the shell and Compose refuse it, because {name} is not set")
+        return ""
+
+    def _look_up(self, name: str) -> str | None:
+        if name not in self._earlier:
+            return self._environ.get(name)
+        value = self._earlier[name]
+        if self._environ.get(name, value) != value:
+            self.doubts.append(
+                f"Compose takes {name} from the environment, and a shell from the earlier line"
+            )
+        return value
+
+
+def _parse_as_systemd(text: str) -> dict[str, str]:
+    found = {}
+    for line in _SYSTEMD_LINE.finditer(text):
+        name = (line["name"] or "").strip()
+        if line["plain"] is None or not (name.isascii() and name.isidentifier()):
+            continue
+        parts = [
+            part["single"] or re.sub(r'\\(?:\n|([\\"$`]))', r"\1", part["double"] or "")
+            for part in _SYSTEMD_QUOTED_PART.finditer(line["quoted"])
+        ]
+        parts.append(re.sub(r"\\(?:\n|(.))", r"\1", line["plain"]))
+        found[name] = "".join(parts)
     return found
 
 
-def _expand_variables_in_value(assignment: re.Match[str], known: Mapping[str, str]) -> str:
-    if assignment["single"] is not None:
-        return assignment["single"]
-    is_quoted = assignment["double"] is not None
+def _warn_of_doubt(path: Path, variable: _Variable, reason: str) -> None:
+    from celeriac.errors import PlanError  # noqa: PLC0415 - takes longer than all the rest
 
-    def resolve_variable_reference(reference: re.Match[str]) -> str:
-        if reference["escaped"]:
-            return reference["escaped"] if is_quoted else reference[0]
-        if reference["braced"]:
-            return known.get(reference["braced"]) or reference["default"] or ""
-        # A password may contain a dollar sign, so a reference to an unknown variable is left unchanged.
-        return known.get(reference["bare"], reference[0])
-
-    return _REFERENCE.sub(
-        resolve_variable_reference, assignment["double"] if is_quoted else assignment["plain"]
+    name = variable.name
+    warning = PlanError(
+        "PLAN-411",
+        f"other tools may read another value for {name}: {reason}.",
+        at=f"{path}:{variable.line}",
+        fix="write NAME='value' on one line, which the shell, Compose and systemd all take literally",
+        severity="warning",
     )
+    print(f"warning: {warning}", file=sys.stderr)  # noqa: T201
 
 
 def _invalid_line_reason(line: str) -> str:
@@ -141,7 +320,7 @@ def _invalid_line_reason(line: str) -> str:
 
 
 def _raise_invalid_line(path: Path, line: int, reason: str) -> NoReturn:
-    from celeriac.errors import PlanError  # noqa: PLC0415 - takes longer than all the rest
+    from celeriac.errors import PlanError  # noqa: PLC0415
 
     raise PlanError(
         "PLAN-027",

@@ -20,7 +20,7 @@ def warn_if_unloaded_dotenv_sets_other_broker(plan: Plan) -> None:
     if plan.source is None or path in _reported_files or not os.path.isfile(path):  # noqa: PTH113 - never raises
         return
     try:
-        variables = {**dotenv.read(path, os.environ), **os.environ}
+        variables = {**dotenv.read(path, os.environ, warns=False), **os.environ}
         intended = read_plan(plan.source, plan.environment, variables)
     except PlanError:
         # Other tools have their own syntax for this file, and nobody asked Celeriac to load it.

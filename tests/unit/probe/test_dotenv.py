@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from celeriac.errors import PlanError
-from celeriac_probe.dotenv import decode_file_bytes, read
+from celeriac_probe.dotenv import decode_file_bytes, read, read_as_systemd
 
 CLEAN = "# servers\nCELERY_BROKER_URL=redis://:s3cret@cache:6379/0\nTEAM='Größe & Maß'\n"
 MEANT = {"CELERY_BROKER_URL": "redis://:s3cret@cache:6379/0", "TEAM": "Größe & Maß"}
@@ -86,3 +86,64 @@ def test_a_missing_file_ends_the_command_with_its_reason(tmp_path):
 
 def test_utf_16_is_detected_without_a_byte_order_mark():
     assert decode_file_bytes("a = 1\r\n".encode("utf-16-le")) == "a = 1\n"
+
+
+ENVIRON = {"SET": "north", "EMPTY": ""}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "${EMPTY-b}/${UNSET-b}/${EMPTY:-b}",
+        "${UNSET:-${OTHER:-${SET}}}/0",
+        '"${SET:+yes} ${UNSET+yes} ${SET:?is needed}"',
+        '"a \\"b\\" \\$c \\\\ $"',
+        "'pa$$word'",
+    ],
+)
+def test_value_without_a_warning_is_the_shells(tmp_path, capsys, value):
+    path = saved(tmp_path, f"SHOP={value}\n")
+    script = '. ./.env; printf %s "$SHOP"'
+    by_shell = subprocess.check_output(["/bin/sh", "-c", script], cwd=tmp_path, env=ENVIRON, text=True)
+    assert read(path, ENVIRON) == {"SHOP": by_shell}
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("s3cret$word", "s3cret$word"),
+        ("s3cret$$", "s3cret$$"),
+        ("s3cret?a=1&b=2", "s3cret?a=1&b=2"),
+        ('"s3cret \\\n more"', "s3cret  more"),
+        ('"s3cret\\n"', "s3cret\\n"),
+        ("${UNSET:?s3cret}", ""),
+        ("${s3cret:-open", "${s3cret:-open"),
+        (" # s3cret", ""),
+        ("$SET", "south"),
+    ],
+)
+def test_value_on_which_the_tools_differ_is_reported_without_its_text(tmp_path, capsys, written, value):
+    path = saved(tmp_path, f"SET=south\nSHOP={written}\n")
+    assert read(path, ENVIRON)["SHOP"] == value
+    warning = capsys.readouterr().err
+    assert "PLAN-411 other tools may read another value for SHOP" in warning
+    assert f"{path}:2" in warning
+    assert "s3cret" not in warning
+
+
+def test_file_that_may_be_a_units_is_compared_with_systemd(tmp_path, capsys):
+    path = tmp_path / "environment"
+    path.write_text("PLAIN=1\nSHOP=north # not south\n")
+    read(path, {})
+    warning = capsys.readouterr().err
+    assert "for SHOP: systemd" in warning
+    assert "PLAIN" not in warning
+
+
+def test_systemd_joins_lines_and_expands_nothing(tmp_path):
+    path = saved(
+        tmp_path,
+        '; a comment\nA="one \\\n two"\nB=$A # kept\nexport C=1\nnonsense\nD = a\\\nb \nE=\'x\' "y"\n',
+    )
+    assert read_as_systemd(path) == {"A": "one  two", "B": "$A # kept", "D": "ab", "E": "xy"}

@@ -92,7 +92,7 @@ def read_systemd_commands(
             other_keys[key] = None
         if key == "EnvironmentFile" and (path := find_file(value.removeprefix("-"))) is not None:
             with suppress(PlanError):
-                from_files |= dotenv.read(path, {})
+                from_files |= dotenv.read_as_systemd(path)
     if timeout is not None and parse_timeout_s(timeout) is None:
         other_keys["TimeoutStopSec"] = None
     service = Service(
