@@ -38,6 +38,11 @@ def test_the_comparison_of_executors_is_current():
     assert checked.returncode == 0, checked.stderr
 
 
+def test_the_deadlines_of_platforms_are_current():
+    checked = run("scripts/platform_reference.py", "--check")
+    assert checked.returncode == 0, checked.stderr
+
+
 def test_links_between_pages_are_not_broken():
     checked = run("scripts/check_links.py")
     assert checked.returncode == 0, checked.stderr

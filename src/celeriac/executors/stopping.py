@@ -38,7 +38,7 @@ from celeriac.executors.interruptible import GreenPoolProxy, can_interrupt
 from celeriac.executors.time_limits import longest_time_limit_in_app
 from celeriac.plan import Plan
 from celeriac.plan.executors import UNKNOWN_EXECUTOR, executor_of_pool_class
-from celeriac.plan.rules.platforms import longest_drain_s
+from celeriac.plan.rules.platforms import find_early_kill, kill_timeout_s, longest_drain_s
 from celeriac.plan.time_limits import stop_timeout
 from celeriac.publish.rescue import forward_rescued, wait_for_rescued
 from celeriac.steps.runs.task_run import WORKER
@@ -82,17 +82,25 @@ class ShutdownTimes:
         soft_timeout_s: The same for a cold shutdown.
         waits_twice: Whether a cold shutdown still waits if it follows a warm one.
         spares_tasks: Whether tasks are killed only after a second request for a cold shutdown.
+        kill_timeout_s: How long after the first request the platform kills the worker. Both timeouts must be shorter.
 
     Attributes:
         exit_at: When the process must have ended.
     """
 
     def __init__(
-        self, stop_timeout_s: float, soft_timeout_s: float, *, waits_twice: bool, spares_tasks: bool = False
+        self,
+        stop_timeout_s: float,
+        soft_timeout_s: float,
+        *,
+        waits_twice: bool,
+        spares_tasks: bool = False,
+        kill_timeout_s: float = math.inf,
     ) -> None:
         self._stop_timeout_s, self._soft_timeout_s = stop_timeout_s, soft_timeout_s
         self._waits_twice = waits_twice
         self._spares_tasks = spares_tasks
+        self._kill_timeout_s = kill_timeout_s
         self._drain_at = self._interrupt_at = self._kill_at = self.exit_at = math.inf
         self.cold_requests = 0
 
@@ -110,11 +118,18 @@ class ShutdownTimes:
         self._interrupt_at = min(self._interrupt_at, now + wait_s)
         if self._spares_tasks and self.cold_requests < 2:
             return
-        self._kill_at = min(self._kill_at, now + wait_s + KILL_AFTER_S)
+        self._kill_at = min(self._kill_at, now + wait_s + self._time_to_end_s())
         self.exit_at = min(self.exit_at, now + wait_s + EXIT_AFTER_S)
         if is_cold and self.cold_requests > 2:
             self._kill_at = min(self._kill_at, now)
             self.exit_at = min(self.exit_at, now + _FORCED_EXIT_AFTER_S)
+
+    def _time_to_end_s(self) -> float:
+        """Return how long an interrupted task has to end. Requeueing or recording it gets as much of the time left."""
+        if self._kill_timeout_s == math.inf:
+            return KILL_AFTER_S
+        left_s = self._drain_at + self._kill_timeout_s - self._interrupt_at
+        return min(KILL_AFTER_S, left_s / 2)
 
     def stage(self, now: float) -> Stage:
         """Return the stage at a monotonic time."""
@@ -185,6 +200,7 @@ class Shutdown(bootsteps.StartStopStep):
             min(soft_timeout_s, self._longest_drain_s),
             waits_twice=timeout is None and is_set(conf, "worker_soft_shutdown_timeout"),
             spares_tasks=spares_tasks,
+            kill_timeout_s=kill_timeout_s(),
         )
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
             if getattr(signal.getsignal(number), "__module__", "") != "celery.apps.worker":
@@ -224,6 +240,9 @@ class Shutdown(bootsteps.StartStopStep):
 
     def _on_ready(self, **_: Any) -> None:
         forward_rescued(self._worker.app)
+        handles_signals = self._waker is not None
+        if handles_signals and (warning := find_early_kill(self._stop_timeout_s + KILL_AFTER_S)):
+            emit("worker", "app.misconfigured", problem=warning)
 
     def _on_shutdown(self, sender: Any = None, **_: Any) -> None:
         if sender is not self._worker:
@@ -252,7 +271,9 @@ class Shutdown(bootsteps.StartStopStep):
         if number == signal.SIGINT:
             is_cold = self._received[number] > 1 or self._times.cold_requests > 0
         is_remapped = number == signal.SIGTERM and REMAP_SIGTERM == "SIGQUIT"
-        self._times.request(now, is_cold=is_cold or is_remapped)
+        # A platform may send SIGTERM several times, which does not mean that the worker should stop sooner.
+        if number != signal.SIGTERM or self._received[number] == 1:
+            self._times.request(now, is_cold=is_cold or is_remapped)
         exitcode = EX_OK if number == signal.SIGTERM else EX_FAILURE
         how = "Cold" if is_cold else "Warm"
         self._unannounced.append({"sig": signal.Signals(number).name, "how": how, "exitcode": exitcode})
@@ -367,10 +388,19 @@ class Shutdown(bootsteps.StartStopStep):
             _give_up({*running, *self._interrupted})
             if worker.hub is not None:
                 worker.hub.close()  # This sends the acknowledgements that wait for the event loop.
-            worker.on_stopped()
+            _close_consumer(worker)
             signals.worker_shutdown.send(sender=worker)
         finally:
             os._exit(state.should_stop or EX_OK)
+
+
+def _close_consumer(worker: Any) -> None:
+    """Close the connection to the broker, which requeues the unacknowledged tasks."""
+    try:
+        worker.on_stopped()
+    except Exception:  # The main thread may be closing one of the consumer's other channels at this moment.
+        if worker.consumer.connection is not None:
+            worker.consumer.connection.close()
 
 
 def _give_up(requests: set[Any]) -> None:

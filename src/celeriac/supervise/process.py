@@ -27,6 +27,8 @@ HEALTHY_RUN_DURATION = timedelta(seconds=30)
 
 #: The time between SIGQUIT, which cancels a worker's tasks after the grace period, and SIGKILL.
 KILL_DELAY = timedelta(seconds=5)
+#: The shortest time between SIGTERM and SIGQUIT. A worker that handled SIGQUIT first would wait for its tasks.
+_QUIT_DELAY_S = 0.5
 #: The number of consecutive failed starts after which an error is logged.
 REPORT_AFTER_FAILURES = 5
 #: How many of the latest output lines to keep for error messages.
@@ -97,6 +99,7 @@ class SupervisedProcess:
         self._recent_lines: deque[str] = deque(maxlen=_LAST_LINES)
         self._starting = asyncio.Lock()
         self._stopping = asyncio.Event()
+        self._grace_ended = asyncio.Event()
         self._killed = False
         self._task: asyncio.Task[None] | None = None
 
@@ -146,13 +149,17 @@ class SupervisedProcess:
         child = self._child
         if child is not None and child.exit_code is None:
             child.send_signal(signal.SIGTERM)
-            if not await child.wait_for_exit(self.process.grace):
+            if not await self._wait_during_grace_period(child):
                 finished = False
                 await self._force_stop_after_grace_period(child)
         if self._task is not None:
             await self._task
         self._on_state_change()
         return finished
+
+    def end_grace_period(self) -> None:
+        """Make the current or the next `stop` use force without waiting for the grace period."""
+        self._grace_ended.set()
 
     def kill(self) -> None:
         """Kill the process and its descendants."""
@@ -161,10 +168,23 @@ class SupervisedProcess:
         if self._child is not None:
             self._child.kill()
 
+    async def _wait_during_grace_period(self, child: ChildProcess) -> bool:
+        """Wait until the process exits or its grace period ends. Return whether it has exited."""
+        exiting = asyncio.create_task(child.wait_for_exit(self.process.grace))
+        ending = asyncio.create_task(self._grace_ended.wait())
+        try:
+            await asyncio.wait({exiting, ending}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({exiting}, timeout=_QUIT_DELAY_S)
+        finally:
+            exiting.cancel()
+            ending.cancel()
+        return child.ended.is_set()
+
     async def _force_stop_after_grace_period(self, child: ChildProcess) -> None:
         grace = format_duration(self.process.grace)
         if self.process.kind == "worker":
-            emit("supervise", "process.overdue", name=self.process.name, grace=grace)
+            if not self._grace_ended.is_set():
+                emit("supervise", "process.overdue", name=self.process.name, grace=grace)
             child.send_signal(signal.SIGQUIT)
             if await child.wait_for_exit(KILL_DELAY):
                 return

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import time
@@ -17,6 +18,7 @@ from celeriac.control.fleet.processes import SupervisorState
 from celeriac.errors import CeleriacError, SuperviseError, redacted
 from celeriac.events import emit
 from celeriac.plan import Process
+from celeriac.plan.rules.platforms import kill_timeout_s
 from celeriac.supervise.autoscale import AutoscaledPool, AutoscaledPoolGroup
 from celeriac.supervise.child import (
     MAX_FAILED_STARTS,
@@ -39,8 +41,6 @@ FINISHED, FORCED = 0, 1
 
 _SCALE_EVERY_S = 1.0
 _BEAT_CHECK_EVERY_S = 5.0
-
-_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,10 +113,13 @@ class Supervisor:
         self._supervised: list[SupervisedProcess] = []
         self._stopping = asyncio.Event()
         self._forced = False
+        self._has_deadline = kill_timeout_s() < math.inf
         self._announcing: asyncio.Task[None] | None = None
 
     async def run(self) -> int:
-        """Run until SIGINT, SIGTERM or SIGHUP. A second signal kills the remaining processes.
+        """Run until SIGINT, SIGTERM, SIGHUP or SIGQUIT.
+
+        SIGQUIT also interrupts the running tasks. SIGINT during a shutdown kills the remaining processes.
 
         Returns:
             The companion's exit code if it failed. Otherwise `FINISHED`, or `FORCED` if a process had to be killed.
@@ -126,8 +129,15 @@ class Supervisor:
             SuperviseError: If the processes did not become ready for the companion (UP-017).
         """
         loop = asyncio.get_running_loop()
-        for number in _STOP_SIGNALS:
-            loop.add_signal_handler(number, self.stop)
+        handlers = {
+            signal.SIGINT: self.stop,
+            # A platform or a closing terminal may send these several times.
+            signal.SIGTERM: self._stopping.set,
+            signal.SIGHUP: self._stopping.set,
+            signal.SIGQUIT: self._interrupt_tasks,
+        }
+        for number, handler in handlers.items():
+            loop.add_signal_handler(number, handler)
         try:
             self._restart_files.delete_stale_status()
             self._start_all_processes(self._processes)
@@ -152,7 +162,7 @@ class Supervisor:
                 code = self._companion.exit_code or code
             return code
         finally:
-            for number in _STOP_SIGNALS:
+            for number in handlers:
                 loop.remove_signal_handler(number)
             for child in self._supervised:
                 child.kill()
@@ -169,6 +179,12 @@ class Supervisor:
             self._companion.kill()
         for child in self._supervised:
             child.kill()
+
+    def _interrupt_tasks(self) -> None:
+        self._stopping.set()
+        for child in self._supervised:
+            if child.process.kind == "worker":
+                child.end_grace_period()
 
     def _start_all_processes(self, processes: Sequence[Process]) -> None:
         self._output.register_process_names([process.name for process in processes])
@@ -354,18 +370,28 @@ class Supervisor:
     async def _stop_processes_in_shutdown_order(self, children: Sequence[SupervisedProcess]) -> bool:
         """Stop processes in `DRAIN_ORDER`, and return whether all of them exited within their grace periods."""
         finished = True
-        for kind in DRAIN_ORDER:
-            # Do not signal a draining worker again, because a second signal can cancel its tasks.
-            leaving = [task for supervised, task in self._draining.items() if supervised.process.kind == kind]
+        for kinds in self._shutdown_steps():
+            # A draining worker is already being stopped.
+            leaving = [
+                task for supervised, task in self._draining.items() if supervised.process.kind in kinds
+            ]
             staying = [
                 supervised
                 for supervised in children
-                if supervised.process.kind == kind and supervised not in self._draining
+                if supervised.process.kind in kinds and supervised not in self._draining
             ]
             ended = await asyncio.gather(*(supervised.stop() for supervised in staying))
             await asyncio.gather(*leaving)
             finished = finished and all(ended)
         return finished
+
+    def _shutdown_steps(self) -> list[tuple[str, ...]]:
+        """Return the kinds of process to stop together, in order."""
+        if not self._has_deadline:
+            return [(kind,) for kind in DRAIN_ORDER]
+        # A worker measures the platform's deadline from its own signal, which must not wait for another process.
+        after_workers = DRAIN_ORDER.index("worker") + 1
+        return [DRAIN_ORDER[:after_workers], DRAIN_ORDER[after_workers:]]
 
     async def _reload_on_file_changes(self, reload: ReloadSettings) -> None:
         from celeriac.supervise.reload import watch_code_and_plan_changes  # noqa: PLC0415 - slow to import, and only needed for --reload

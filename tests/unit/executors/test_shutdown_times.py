@@ -52,6 +52,16 @@ def test_spared_tasks_are_killed_only_after_a_second_cold_request() -> None:
     assert times.exit_at == 500 + EXIT_AFTER_S
 
 
+@pytest.mark.parametrize(
+    ("deadline_s", "interrupt_at", "kill_at"), [(30, 20, 23.5), (10, 5, 7.5), (5, 2.5, 3.75), (1, 0.5, 0.75)]
+)
+def test_tasks_are_killed_before_the_platforms_deadline(deadline_s, interrupt_at, kill_at) -> None:
+    times = ShutdownTimes(interrupt_at, interrupt_at, waits_twice=False, kill_timeout_s=deadline_s)
+    times.request(100, is_cold=False)
+    assert times.stage(100 + kill_at - 0.01) is Stage.INTERRUPTING
+    assert times.stage(100 + kill_at) is Stage.EXITING
+
+
 def test_third_cold_request_gives_up_at_once() -> None:
     times = times_after(COLD, COLD, COLD)
     assert (times.stage(2), times.exit_at) == (Stage.EXITING, 4)

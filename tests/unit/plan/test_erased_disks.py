@@ -1,4 +1,4 @@
-"""A store that is a file gets a warning on a platform that erases its disk."""
+"""Hosting platforms: the warning about a store on a disk that they erase, and their deadlines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from celeriac.errors import PlanError
 from celeriac.plan import check
 from celeriac.plan.reading import read_plan
-from celeriac.plan.rules.platforms import longest_drain_s
+from celeriac.plan.rules.platforms import PLATFORMS, find_early_kill, longest_drain_s
 
 POOL = '[queues.default]\n[pools.web]\nqueues = ["default"]\n'
 REDIS = 'broker = "redis://redis.example/0"\n'
@@ -49,10 +49,11 @@ def test_file_on_another_file_system_is_not_reported(tmp_path, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["worker web", "recorder"])
 def test_processes_warn_when_they_start(project, command):
-    shop = project(environ={"DYNO": "worker.1"})
-    shop.start_celeriac(*command.split()).wait_for_log(
-        "PLAN-347 the records database is on a disk that Heroku"
-    )
+    shop = project(environ={"RENDER_SERVICE_ID": "srv-1"})
+    process = shop.start_celeriac(*command.split())
+    process.wait_for_log("PLAN-347 the records database is on a disk that Render")
+    if command != "recorder":
+        process.wait_for_log("PLAN-351 by default, Render kills a stopping worker after 30s")
 
 
 def test_drain_ends_before_the_platforms_kill_unless_the_operator_knows_better(monkeypatch):
@@ -70,3 +71,33 @@ def test_dokku_does_not_get_herokus_deadline(monkeypatch, variable):
     monkeypatch.setenv("DYNO", "worker.1")
     monkeypatch.setenv(variable, "1")
     assert longest_drain_s() == float("inf")
+
+
+def test_cloud_run_service_has_a_deadline_but_knative_does_not(monkeypatch):
+    monkeypatch.setenv("K_SERVICE", "shop")
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    assert (longest_drain_s(), find_early_kill(60)) == (5, None)
+    monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "127.0.0.1")
+    assert (longest_drain_s(), find_early_kill(60)) == (float("inf"), None)
+
+
+@pytest.mark.parametrize("platform", [it for it in PLATFORMS if it.setting], ids=lambda it: it.variable)
+def test_configurable_deadline_is_asked_for_and_not_assumed(monkeypatch, platform):
+    monkeypatch.setenv(platform.variable, platform.value or "shop")
+    assert longest_drain_s() == float("inf")
+    assert find_early_kill(platform.default_s - 1) is None
+    warning = find_early_kill(platform.default_s + 1)
+    assert warning.code == "PLAN-351"
+    assert platform.setting in warning.fix
+    assert "CELERIAC_KILL_TIMEOUT" in warning.fix
+    monkeypatch.setenv("CELERIAC_KILL_TIMEOUT", "2m")
+    assert (longest_drain_s(), find_early_kill(3600)) == (110, None)
+
+
+def test_deadline_that_the_platform_cannot_have_is_reported(monkeypatch):
+    monkeypatch.setenv("ECS_CONTAINER_METADATA_URI_V4", "unused")
+    monkeypatch.setenv("CELERIAC_KILL_TIMEOUT", "4h")
+    monkeypatch.setenv("AWS_EXECUTION_ENV", "AWS_ECS_EC2")
+    assert find_early_kill(60) is None
+    monkeypatch.setenv("AWS_EXECUTION_ENV", "AWS_ECS_FARGATE")
+    assert find_early_kill(60).code == "PLAN-352"

@@ -84,6 +84,19 @@ while True:
     time.sleep(60)
 """
 
+#: says which signals arrive, and exits on SIGQUIT or once the file "done" exists
+PATIENT = """\
+import os, signal, sys, time
+from celeriac.supervise.parent_link import start_supervisor_death_watcher, notify_ready
+
+signal.signal(signal.SIGTERM, lambda *_: print("draining", flush=True))
+signal.signal(signal.SIGQUIT, lambda *_: (open("interrupted", "w").close(), sys.exit(0)))
+start_supervisor_death_watcher()
+notify_ready()
+while not os.path.exists("done"):
+    time.sleep(0.05)
+"""
+
 FAILING = """\
 import sys
 print("no module named shop", flush=True)
@@ -237,6 +250,41 @@ def test_worker_that_exceeds_its_grace_period_is_killed_with_a_nonzero_exit_code
     assert "is still running after its grace period of 300ms" in up.log
     assert "is killed" in up.log
     eventually(lambda: is_gone(pid))
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_repeated_signal_changes_nothing(supervise, number):
+    up = supervise([("web-1", "worker", PATIENT)], grace=3600)
+    wait_until_ready(up, 1)
+    up.signal(number)
+    up.wait_for_log("draining")
+    up.signal(number)
+    up.project.write("done", "")
+    assert up.wait() == 0
+    assert "killing" not in up.log
+
+
+def test_sigquit_makes_workers_interrupt_their_tasks(supervise):
+    up = supervise([("web-1", "worker", PATIENT)], grace=3600)
+    wait_until_ready(up, 1)
+    up.signal(signal.SIGTERM)
+    up.wait_for_log("draining")
+    up.signal(signal.SIGQUIT)
+    assert up.wait() == 1
+    assert (up.project.folder / "interrupted").exists()
+
+
+def test_workers_do_not_wait_for_a_slow_beat_when_there_is_a_deadline(project):
+    made = project(environ={"CELERIAC_KILL_TIMEOUT": "10s"})
+    made.write("supervise.py", SUPERVISE)
+    write_processes(made, [("beat", "beat", STUBBORN), ("web-1", "worker", POLITE)], grace=3600)
+    up = made.start(sys.executable, "supervise.py")
+    wait_until_ready(up, 2)
+    up.signal(signal.SIGTERM)
+    up.wait_for_log("| stopping\n")
+    assert not is_gone(state_of(up, "beat")["pid"])
+    up.signal(signal.SIGINT)
+    assert up.wait() == 1
 
 
 def test_second_ctrl_c_immediately_kills_all_descendants(supervise, eventually):

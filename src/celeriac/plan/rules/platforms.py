@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import tempfile
+from dataclasses import dataclass
 from pathlib import Path
 
 from celeriac.errors import PlanError
@@ -13,23 +14,105 @@ from celeriac.plan.report import ProblemReport
 from celeriac.plan.stores import stores_of
 from celeriac.units import parse_duration
 
-#: Platforms that replace a process's disk at each deployment, by a variable that they set for it.
-_PLATFORMS = {
-    "DYNO": "Heroku",
-    "RENDER_SERVICE_ID": "Render",
-    "RAILWAY_SERVICE_ID": "Railway",
-    "FLY_APP_NAME": "Fly.io",
-    "ECS_CONTAINER_METADATA_URI_V4": "Amazon ECS",
-    "K_SERVICE": "Cloud Run",
-    "CLOUD_RUN_JOB": "Cloud Run",
-    "CLOUD_RUN_WORKER_POOL": "Cloud Run",
-    "CONTAINER_APP_NAME": "Azure Container Apps",
-}
-#: The seconds between SIGTERM and SIGKILL, on the platforms where a user cannot change them.
-_KILL_TIMEOUTS_S = {"DYNO": 30.0, "CLOUD_RUN_JOB": 10.0, "CLOUD_RUN_WORKER_POOL": 10.0}
+
+@dataclass(frozen=True, kw_only=True)
+class Platform:
+    """A hosting platform that replaces a process, and its disk, at each deployment.
+
+    Attributes:
+        variable: A variable that the platform sets.
+        value: The value of that variable, if other platforms set it too.
+        default_s: The time between its signal to stop and SIGKILL.
+        maximum_s: The longest such time that it allows, if it documents a limit.
+        setting: The platform's setting for that time, or None if a user cannot change it.
+        imitated_by: The prefixes of variables that reveal a self-hosted platform with the same `variable`. Its
+            operator chooses the deadline.
+    """
+
+    name: str
+    variable: str
+    value: str | None = None
+    default_s: int
+    maximum_s: int | None = None
+    setting: str | None = None
+    imitated_by: tuple[str, ...] = ()
+
+    def is_current(self) -> bool:
+        """Return whether this process has the platform's variable."""
+        value = os.environ.get(self.variable)
+        return bool(value) and self.value in (None, value)
+
+    def is_imitated(self) -> bool:
+        """Return whether the variable comes from a self-hosted platform."""
+        return any(name.startswith(self.imitated_by) for name in os.environ)
+
+
+#: The first match counts. `make docs` writes the manual's table from this list.
+PLATFORMS = (
+    # Dokku sets DYNO too.
+    Platform(name="Heroku", variable="DYNO", default_s=30, maximum_s=30, imitated_by=("DOKKU_", "GIT_REV")),
+    Platform(
+        name="Render",
+        variable="RENDER_SERVICE_ID",
+        default_s=30,
+        maximum_s=300,
+        setting="maxShutdownDelaySeconds",
+    ),
+    Platform(
+        name="Railway",
+        variable="RAILWAY_SERVICE_ID",
+        default_s=0,
+        setting="RAILWAY_DEPLOYMENT_DRAINING_SECONDS",
+    ),
+    Platform(name="Fly.io", variable="FLY_APP_NAME", default_s=5, maximum_s=300, setting="kill_timeout"),
+    Platform(
+        name="Amazon ECS on Fargate",
+        variable="AWS_EXECUTION_ENV",
+        value="AWS_ECS_FARGATE",
+        default_s=30,
+        maximum_s=120,
+        setting="stopTimeout",
+    ),
+    Platform(
+        name="Amazon ECS", variable="ECS_CONTAINER_METADATA_URI_V4", default_s=30, setting="stopTimeout"
+    ),
+    # Knative sets K_SERVICE too.
+    Platform(
+        name="Cloud Run",
+        variable="K_SERVICE",
+        default_s=10,
+        maximum_s=10,
+        imitated_by=("KUBERNETES_SERVICE_HOST",),
+    ),
+    Platform(name="Cloud Run", variable="CLOUD_RUN_JOB", default_s=10, maximum_s=10),
+    Platform(name="Cloud Run", variable="CLOUD_RUN_WORKER_POOL", default_s=10, maximum_s=10),
+    Platform(
+        name="Azure Container Apps",
+        variable="CONTAINER_APP_NAME",
+        default_s=30,
+        setting="terminationGracePeriodSeconds",
+    ),
+)
 _KILL_TIMEOUT_VARIABLE = "CELERIAC_KILL_TIMEOUT"
 #: The time that a worker needs to interrupt its tasks, and to requeue or record them.
 _CLEAN_UP_S = 10.0
+
+
+def kill_timeout_s() -> float:
+    """Return the time between the signal to stop and SIGKILL, or infinity if it is unknown.
+
+    A default that a user can change counts as unknown. Assuming it would interrupt tasks that have time to finish.
+
+    Raises:
+        PlanError: If CELERIAC_KILL_TIMEOUT is not a duration.
+    """
+    declared_s = _declared_kill_timeout_s()
+    if declared_s is not None:
+        return declared_s
+    platform = _find_platform()
+    if platform is None or platform.setting is not None or platform.is_imitated():
+        return math.inf
+    return platform.default_s
 
 
 def longest_drain_s() -> float:
@@ -38,22 +121,57 @@ def longest_drain_s() -> float:
     Raises:
         PlanError: If CELERIAC_KILL_TIMEOUT is not a duration.
     """
-    kill_timeout_s = _kill_timeout_s()
-    return max(kill_timeout_s - _CLEAN_UP_S, kill_timeout_s / 2)
+    timeout_s = kill_timeout_s()
+    return max(timeout_s - _CLEAN_UP_S, timeout_s / 2)
 
 
-def _is_dokku() -> bool:
-    """Return whether this is Dokku, which sets DYNO as Heroku does, but lets the operator choose the deadline."""
-    has_own_variable = any(name == "GIT_REV" or name.startswith("DOKKU_") for name in os.environ)
-    return has_own_variable and "DYNO" in os.environ
+def find_early_kill(needed_s: float) -> PlanError | None:
+    """Return a warning if the platform may kill a stopping worker before it has dealt with its tasks.
+
+    Args:
+        needed_s: How long after the signal the worker kills its last tasks.
+    """
+    platform = _find_platform()
+    if platform is None or platform.is_imitated():
+        return None
+    declared_s = _declared_kill_timeout_s()
+    if declared_s is not None:
+        return _check_declared_kill_timeout(platform, declared_s)
+    if platform.setting is None or needed_s < platform.default_s:
+        return None
+    limit = f" (at most {platform.maximum_s}s)" if platform.maximum_s else ""
+    return PlanError(
+        "PLAN-351",
+        f"by default, {platform.name} kills a stopping worker after {platform.default_s}s. This worker may wait "
+        "longer for its tasks, and a killed task without acks_late is lost.",
+        at=f"the environment ({platform.variable} is set)",
+        fix=f"give tasks enough time with the platform's {platform.setting}{limit}, and set CELERIAC_KILL_TIMEOUT "
+        "to the same time, such as 30s",
+        severity="warning",
+    )
 
 
-def _kill_timeout_s() -> float:
+def _check_declared_kill_timeout(platform: Platform, declared_s: float) -> PlanError | None:
+    if platform.maximum_s is None or declared_s <= platform.maximum_s:
+        return None
+    return PlanError(
+        "PLAN-352",
+        f"CELERIAC_KILL_TIMEOUT is longer than the {platform.maximum_s}s that {platform.name} allows a stopping "
+        "worker. A killed task without acks_late is lost.",
+        at=f"the environment ({platform.variable} is set)",
+        fix=f"set it to the platform's deadline, which is at most {platform.maximum_s}s",
+        severity="warning",
+    )
+
+
+def _find_platform() -> Platform | None:
+    return next((platform for platform in PLATFORMS if platform.is_current()), None)
+
+
+def _declared_kill_timeout_s() -> float | None:
     text = os.environ.get(_KILL_TIMEOUT_VARIABLE)
     if not text:
-        if _is_dokku():
-            return math.inf
-        return next((seconds for name, seconds in _KILL_TIMEOUTS_S.items() if os.environ.get(name)), math.inf)
+        return None
     try:
         return parse_duration(text).total_seconds()
     except ValueError as error:
@@ -67,8 +185,8 @@ def _kill_timeout_s() -> float:
 
 def warn_of_stores_on_erased_disk(plan: Plan, report: ProblemReport) -> None:
     """Warn about each store that is a file, if this process runs on such a platform and the file is on no volume."""
-    variable = next((name for name in _PLATFORMS if os.environ.get(name)), None)
-    if variable is None:
+    platform = _find_platform()
+    if platform is None:
         return
     for store in stores_of(plan):
         if store.folder is None or _is_on_volume(plan.folder / store.folder, plan.folder):
@@ -81,7 +199,7 @@ def warn_of_stores_on_erased_disk(plan: Plan, report: ProblemReport) -> None:
         report.add(
             store.path,
             "PLAN-347",
-            f"the {store.title} is on a disk that {_PLATFORMS[variable]} erases ({variable} is set), "
+            f"the {store.title} is on a disk that {platform.name} erases ({platform.variable} is set), "
             f"so its {store.content} will be lost at the next deployment.",
             fix=f'{remedy}; see "Heroku and similar platforms" in the manual',
             severity="warning",
