@@ -16,7 +16,7 @@ _digests:
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
   "Dockerfile": 8573a87ae0fcc0f5c5a05582ab659b7c89bd245e
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": 2a15991ecac2aed6cea63f6ce1abe1368d3d8167
+  "README.md": c9a9d15b13ee904d55d614c2b5f6d3d324aacc57
   "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4

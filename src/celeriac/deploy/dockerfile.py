@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-from pathlib import Path
-
-from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from celeriac.deploy.application import application_variables
 from celeriac.deploy.dependencies import (
@@ -14,11 +11,10 @@ from celeriac.deploy.dependencies import (
     DeclaredDependencies,
     celeriac_extras,
     declared_dependencies,
-    find_project_root,
     find_unlisted_imports,
     has_frozen_celeriac,
-    read_pyproject,
 )
+from celeriac.deploy.python_version import choose_minor
 from celeriac.deploy.targets import plans_by_environment
 from celeriac.deploy.units import (
     USER_ID,
@@ -114,10 +110,8 @@ def render(plan: Plan, install_source: InstallSource | None = None) -> dict[str,
         install_source: Where the image gets Celeriac. By default, that is where this installation came from.
     """
     install_source = install_source or read_install_source()
-    command, base = (
-        celeriac_render_command_text(plan, "dockerfile"),
-        _base_image(find_project_root(plan.folder)),
-    )
+    command = celeriac_render_command_text(plan, "dockerfile")
+    base = f"python:3.{choose_minor(plan.folder)}-slim"
     head = _HEAD.format(name=plan.name, command=command)
     if install_source.path is not None:
         # Use a relative path, so that the file is the same on every machine.
@@ -146,17 +140,6 @@ def render(plan: Plan, install_source: InstallSource | None = None) -> dict[str,
         ),
         IGNORED: _IGNORE.format(command=command, volumes="".join(f"{folder}\n" for folder in folders)),
     }
-
-
-def _base_image(folder: Path) -> str:
-    """Return the image of the oldest Python that both Celeriac and the project support."""
-    try:
-        allowed = SpecifierSet(read_pyproject(folder).get("project", {}).get("requires-python", ""))
-    except InvalidSpecifier:
-        allowed = SpecifierSet()
-    # The image has the newest patch release.
-    minor = next((minor for minor in range(11, 20) if f"3.{minor}.99" in allowed), 11)
-    return f"python:3.{minor}-slim"
 
 
 def _celeriac_install_lines(install_source: InstallSource, extras: set[str]) -> str:

@@ -17,12 +17,16 @@ import re
 PREFIX = "CELERIAC_OWN_"
 
 _SERVICES = ("redis", "rabbitmq", "postgres")
-_THIS_HOST = r"|(.+\.)?localhost|127(\.\d+)+|0\.0\.0\.0|\[::1\]"
+#: Brokers whose URL needs no host, because AWS's region or Django's settings locate the server.
+_HOSTLESS_SCHEMES = ("sqs", "django")
+_THIS_HOST = r"(.+\.)?localhost|127(\.\d+)+|0\.0\.0\.0|\[::1\]"
 
 
 def names_other_host(url: str) -> bool:
     """Return whether a URL names a server that is neither on this host nor a service of the Compose project."""
     host = _host_of(url)
+    if not host:
+        return url.partition("://")[0].lower() in _HOSTLESS_SCHEMES
     return host not in _SERVICES and not re.fullmatch(_THIS_HOST, host)
 
 

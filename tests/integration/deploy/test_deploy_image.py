@@ -76,7 +76,7 @@ def test_hadolint_finds_nothing(shop: Path) -> None:
 
 
 def test_process_receives_signals_and_is_not_root(shop: Path) -> None:
-    *_, last = (shop / "Dockerfile").read_text().split("FROM python:3.11-slim")
+    *_, last = (shop / "Dockerfile").read_text().split("FROM python:")
     [user] = re.findall(r"^USER (.*)$", last, re.MULTILINE)
     assert int(user) > 0  # a number, so that a cluster can see that it is not root
     # No shell before it, which would keep the signal to itself.

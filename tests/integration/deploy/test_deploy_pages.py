@@ -197,7 +197,7 @@ def test_documented_commands_install_upgrade_and_roll_back(walk: Walk) -> None:
 def test_documented_secret_has_every_variable_that_pods_need(project: Callable[..., Project]) -> None:
     walk = Walk("Kubernetes", project())
     folder = walk.project.folder
-    walk.run("celeriac render env > .env && celeriac render kubernetes --output deploy")
+    walk.run("celeriac render env >> .env && celeriac render kubernetes --output deploy")
     fill_in(folder / ".env")
     command = next(line for line in walk.sections()["Install"] if "create secret" in line)
     made = YAML(typ="safe", pure=True).load(

@@ -6,15 +6,18 @@ import configparser
 import re
 import shlex
 import subprocess
+import sys
 import venv
 from importlib.metadata import requires, version
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from ruamel.yaml import YAML
 
 import celeriac_probe
+from celeriac.deploy import python_version
 from celeriac.deploy.application import application_variables, with_launch_variables
 from celeriac.deploy.code_variables import warn_of_variables_not_passed
 from celeriac.deploy.compose import warn_of_hidden_compose_files
@@ -28,6 +31,8 @@ from celeriac.deploy.targets import read_plan_with_variable_defaults, render
 from celeriac.errors import DeployError, PlanError
 from celeriac.plan import Plan
 from celeriac.plan.model import DJANGO_APP
+from celeriac_probe import dotenv
+from celeriac_probe.own_servers import names_other_host
 
 PLAN = """\
 [celeriac]
@@ -247,9 +252,62 @@ def test_address_of_a_remote_broker_that_the_app_reads_is_required(tmp_path):
     assert environment["SHOP_URL"].startswith("${SHOP_URL:?")
 
 
-def test_image_has_the_python_that_the_project_requires(tmp_path):
-    plan = plan_of(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.12.4"\n'})
-    assert "FROM python:3.12-slim" in dockerfile(plan)
+REQUIRES = '[project]\nrequires-python = "{}"\n'
+POETRY = '[tool.poetry.dependencies]\npython = "{}"\n'
+
+
+@pytest.fixture
+def on_python_3_15(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(python_version, "sys", SimpleNamespace(version_info=SimpleNamespace(minor=15)))
+
+
+@pytest.mark.usefixtures("on_python_3_15")
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"pyproject.toml": REQUIRES.format(">=3.12.4")}, "3.12"),
+        ({"pyproject.toml": REQUIRES.format("==3.12.4")}, "3.12"),
+        ({"pyproject.toml": REQUIRES.format(">=3.9"), ".python-version": "# uv\n3.13.1\n"}, "3.13"),
+        ({"pyproject.toml": REQUIRES.format(">=3.12"), ".python-version": "shop-venv\n"}, "3.12"),
+        ({"pyproject.toml": POETRY.format("^3.13")}, "3.13"),
+        ({"pyproject.toml": POETRY.format("<3.14, >=3.9")}, "3.11"),
+        ({"requirements.txt": "Django==6.0\n"}, "3.15"),
+    ],
+)
+def test_image_has_the_projects_python(tmp_path, files, expected):
+    assert f"FROM python:{expected}-slim" in dockerfile(plan_of(tmp_path, files))
+
+
+@pytest.mark.usefixtures("on_python_3_15")
+def test_pins_of_a_newer_python_than_the_images_are_reported(tmp_path):
+    plan_of(tmp_path, {"pyproject.toml": REQUIRES.format(">=3.11"), "requirements.txt": "Django==6.0\n"})
+    [warning] = python_version.warn_of_older_python(tmp_path)
+    assert warning.code == "PLAN-353"
+    (tmp_path / ".python-version").write_text("3.12\n")
+    assert python_version.warn_of_older_python(tmp_path) == []
+
+
+@pytest.mark.parametrize("url", ["sqs://", "sqs://key:secret@", "django://", "redis+cluster://cache.example"])
+def test_operators_broker_replaces_that_of_compose(url):
+    assert names_other_host(url)
+
+
+@pytest.mark.parametrize("url", ["", "redis://", "amqp://", "sqlite:///broker.db", "sqs://localhost:4566"])
+def test_development_broker_does_not_replace_that_of_compose(url):
+    assert not names_other_host(url)
+
+
+@pytest.mark.slow
+def test_appending_the_variables_keeps_values_and_can_be_repeated(project):
+    shop = project(plan=PLAN.format(head="", deploy='variables = ["SHOP_URL"]'))
+    path = shop.write(".env", "export REDIS_PASSWORD=secret\nSHOP_URL=shop.example")
+    append = ("sh", "-c", '"$0" -m celeriac render env >> .env', sys.executable)
+    assert shop.run(*append).returncode == 0
+    expected = {"REDIS_PASSWORD": "secret", "SHOP_URL": "shop.example", "POSTGRES_PASSWORD": ""}
+    assert dotenv.read(path, {}) == expected
+    text = path.read_text()
+    assert "already lists every variable" in shop.run(*append).stderr
+    assert path.read_text() == text
 
 
 def test_volumes_of_every_environment_stay_out_of_the_image(tmp_path):
