@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import sys
 from collections.abc import Iterable, Iterator, Mapping
@@ -502,6 +503,7 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     produces the same files on every machine, because only variables without a default in the plan are read from the
     environment. For sql, all variables are read if the defaults do not use PostgreSQL. Files that were edited by hand
     are not overwritten without --force. --diff compares with DIR, or with the plan's directory.
+    `celeriac render env >> .env` adds only the variables that the file lacks.
 
     Stop timeouts also follow the time limits in your code. The command imports the app to find them, and warns if it
     cannot. The files also record the app and Django's settings module, if the plan does not name them.
@@ -518,6 +520,7 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     )
     from celeriac.deploy.folder import RenderedFolder
     from celeriac.deploy.ignored_variables import warn_of_rendered_defaults, warn_of_variables_left_out
+    from celeriac.deploy.python_version import warn_of_older_python
     from celeriac.deploy.targets import render
     from celeriac.onboarding.scaffold.answers import unedited_project_files
     from celeriac.plan import check_container_readiness
@@ -540,6 +543,7 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     if target == "dockerfile":
         warnings += warn_of_undeclared_imports(plan) + warn_of_outside_paths(plan.folder)
         warnings += warn_of_outdated_requirements(plan.folder, celeriac_extras(plan))
+        warnings += warn_of_older_python(plan.folder)
     if target == "supervisor" and plan.deploy.release:
         echo(
             "warning: supervisord does not run [deploy].release; run `celeriac release` first",
@@ -554,7 +558,7 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
             echo(line, fg=_DIFF_COLOURS.get(line[:1]))
         return 1 if lines else 0
     if output is None:
-        print_rendered_files(files)
+        _print_target(plan, target, files)
         return 0
     written = RenderedFolder(output, target, plan.name).write(
         files, force=force, generated=unedited_project_files(output, files)
@@ -569,6 +573,37 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
 
 _CONTAINER_TARGETS = ("compose", "kubernetes", "helm")
 _DIFF_COLOURS = {"+": "green", "-": "red", "@": "cyan"}
+
+
+def _print_target(plan: Plan, target: str, files: dict[str, str]) -> None:
+    if target == "env" and (env_file := _find_appended_file()):
+        _append_missing_variables(plan, env_file)
+    else:
+        print_rendered_files(files)
+
+
+def _find_appended_file() -> Path | None:
+    """Return the file that standard output is redirected to, if it already has content."""
+    import psutil
+
+    with suppress(OSError, ValueError):  # The output may have no descriptor.
+        output = os.fstat(sys.stdout.fileno())
+        if not output.st_size:
+            return None
+        for file in psutil.Process().open_files():
+            if os.path.samestat(output, Path(file.path).stat()):
+                return Path(file.path)
+    return None
+
+
+def _append_missing_variables(plan: Plan, env_file: Path) -> None:
+    from celeriac.deploy.env import render_additions
+
+    content = env_file.read_text(encoding="utf-8-sig", errors="replace")
+    if additions := render_additions(plan, content):
+        echo_unredacted(additions, nl=False)
+    else:
+        echo(f"{env_file} already lists every variable.", err=True)
 
 
 def print_rendered_files(files: dict[str, str]) -> None:
