@@ -52,13 +52,19 @@ from celeriac.transports.driver import (
 from celeriac.transports.host_clock import with_corrected_expiry
 from celeriac.transports.registry import driver_of, measure_clock_offset
 from celeriac.transports.settings import management_url_of
+from celeriac.worker.cancelled_canvases import is_in_cancelled_canvas
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.isolation import Isolation
 from celeriac.worker.placing import CallPlacer
 from celeriac.worker.postponing import Postponer
 from celeriac.worker.refusing import LateCopy, PoisonMessage, RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
-from celeriac.worker.revoking import find_earlier_ending, may_have_ended, was_revoked_earlier
+from celeriac.worker.revoking import (
+    can_remove_queued_messages,
+    find_earlier_ending,
+    may_have_ended,
+    was_revoked_earlier,
+)
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
 
@@ -372,6 +378,8 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
     max_crashes = runtime_of(app).plan.letters.after
     handle = celery_default(task, app, consumer, **options)
     fast_handler = build_fast_message_handler(task, app, consumer)
+    # Elsewhere, `cancel` removes the tasks of a canvas from the broker, or is refused.
+    checks_canvases = not can_remove_queued_messages(app)
 
     def task_message_handler(
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any
@@ -380,7 +388,8 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
         is_late = may_have_ended(app, message)
         if is_late and (ending := find_earlier_ending(app, message)):
             return LateCopy(consumer, message, request_fields_for_result_backend(message)).drop(ending)
-        if is_revoked(message.headers) or (is_late and was_revoked_earlier(app, message)):
+        is_cancelled = is_revoked(message.headers) or (is_late and was_revoked_earlier(app, message))
+        if is_cancelled or (checks_canvases and is_in_cancelled_canvas(app, message)):
             state.revoked.add(message.headers["id"])
         elif (runs := Runs.of(message)) is not None and runs.verdict(max_crashes) is Verdict.POISON:
             raise PoisonTask(f"its worker died {message.delivery_info['deliveries']} times while running it")

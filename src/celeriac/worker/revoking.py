@@ -67,7 +67,7 @@ class Control(CeleryControl):
         if command in ("revoke", "terminate") and destination is None:
             ids = list(map(str, maybe_list((arguments or {}).get("task_id")) or ()))
             terminates = command == "terminate" or bool((arguments or {}).get("terminate"))
-            if compensating := _ask_to_compensate(self.app, ids, is_patient=not terminates):
+            if compensating := ask_to_compensate(self.app, ids, is_patient=not terminates):
                 ids = [task_id for task_id in ids if task_id not in compensating]
                 arguments = {**arguments, "task_id": ids}
         # Notify the workers first, so that they drop any of these tasks that they fetch from now on.
@@ -151,7 +151,7 @@ def revoke_queued_tasks(
                 yield [message.headers["id"] for message in messages]
 
 
-def _ask_to_compensate(app: Celery, ids: Sequence[str], *, is_patient: bool) -> set[str]:
+def ask_to_compensate(app: Celery, ids: Sequence[str], *, is_patient: bool) -> set[str]:
     """Return the ids of the tasks that will run `on_cancel`. An outage must not keep a revocation from the workers."""
     if (flow := flow_of(app)) is None:
         return set()

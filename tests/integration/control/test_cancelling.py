@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
+from unittest.mock import patch
 
 import pytest
 from celery import chain, chord, group
@@ -12,6 +13,7 @@ from celery.exceptions import ChordError
 
 from celeriac import Operator, create_app
 from celeriac.control import cancelling
+from celeriac.control.cancelling import on_workers
 from celeriac.errors import FlowError, NotNow
 from celeriac.flow import get_flow_control
 from celeriac.message.wire import MessageFilter
@@ -443,17 +445,54 @@ def test_cancelled_steps_are_not_started_by_a_task_that_goes_on_running(shop, ap
     eventually(lambda: job.state == unwanted.state == "REVOKED")
 
 
-def test_actions_report_the_tasks_that_rabbitmq_hides(project, rabbitmq_server, monkeypatch):
+@pytest.fixture
+def open_rabbitmq_shop(project, rabbitmq_server, monkeypatch):
     monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0.1)
     environ = {"SHOP_BROKER": rabbitmq_server.new_vhost(), "SHOP_RESULTS": "sqlite:///.celeriac/results.db"}
     for name, value in environ.items():
         monkeypatch.setenv(name, value)
-    plan = PLAN.replace("[records]", '[tasks."shop.sleep"]\nkey = "seconds"\nrate = "1/h"')
-    shop = project(plan=plan, tasks=TASKS, environ=environ)
+    return lambda plan: project(plan=plan, tasks=TASKS, environ=environ)
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+def test_canvases_are_cancelled_on_rabbitmq_without_records(open_rabbitmq_shop, executor):
+    shop = open_rabbitmq_shop(PLAN.replace("[records]", "").replace('"processes"', f'"{executor}"'))
+    with create_app(shop.folder / "celeriac.toml") as app:
+        app.set_current()
+
+        def cancel(*jobs):
+            cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id for job in jobs])
+            assert (cancelled.is_complete, cancelled.unseen) == (True, ())
+
+        before_any_worker = (step(app, "early 1") | step(app, "early 2")).delay()
+        cancel(before_any_worker)
+        running = (app.signature("shop.hold", queue="default") | step(app, 2) | step(app, 3)).delay()
+        shop.start_celeriac("worker", "web")
+        eventually((shop.folder / "held").exists, within=60)
+        queued = chord([step(app, "part 1"), step(app, "part 2")], step(app, "total")).delay()
+        members = group(step(app, "member 1"), step(app, "member 2")).delay()
+        shortened = (step(app, "kept") | step(app, "dropped")).delay()
+        shortened.revoke()
+        cancel(running, queued, members)
+        (shop.folder / "held").unlink()
+
+        assert shortened.parent.get(timeout=60) == "kept"
+        assert step(app, "last").delay().get(timeout=60) == "last"
+        revoked = [before_any_worker.parent, running.parent, running, *members.results]
+        eventually(lambda: {job.state for job in revoked} == {"REVOKED"}, within=60)
+        assert ran(shop) == ["kept", "last"]
+
+
+def test_actions_report_the_tasks_that_rabbitmq_hides(open_rabbitmq_shop):
+    shop = open_rabbitmq_shop(
+        PLAN.replace("[records]", '[tasks."shop.sleep"]\nkey = "seconds"\nrate = "1/h"')
+    )
     with create_app(shop.folder / "celeriac.toml") as app:
         job = (step(app, "first") | step(app, "last")).delay()
-        cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id])
-        assert "its other tasks still run" in cancelled.unseen[-1]
+        with patch.object(on_workers, "store_revocations", side_effect=OSError("the store is down")):
+            cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id])
+        assert "its other tasks still run on a worker that starts later" in cancelled.unseen[-1]
         assert cancelled.is_complete
         assert cancelling.find_still_running(app.celeriac.plan, app, cancelled) == []
 

@@ -12,12 +12,13 @@ from celeriac.app.pending import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.cancelling.lookups import find_held_tasks, read_result_state
+from celeriac.control.cancelling.on_workers import WorkerReplies, cancel_on_workers
 from celeriac.control.cancelling.results import CancelResult, with_missed_children
 from celeriac.control.cancelling.stopping import cancel_or_compensate
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.control.listing.following import follow_ids
-from celeriac.control.listing.membership import UNDECODABLE
+from celeriac.control.listing.membership import UNDECODABLE, UNSEARCHABLE
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.sending import has_result_backend
@@ -29,10 +30,6 @@ if TYPE_CHECKING:
 
 #: A canvas advances while it is being searched, so one search can miss a task that is being sent.
 _CANVAS_SEARCHES = 2
-_UNFOLLOWED_WARNING = (
-    "If an id is that of a chain, group or chord, its other tasks still run. "
-    "On this broker, finding them requires [records]."
-)
 
 
 def cancel(
@@ -79,11 +76,14 @@ def _cancel_canvases(
     members: dict[str, set[str]] = {}
     handled = {*result.ids, *result.ended}
     revoked: set[str] = set()
+    on_workers = WorkerReplies({}, [])
+    if not pending.broker.admin.is_searchable:
+        on_workers = cancel_on_workers(plan, app, names)
     for _ in range(_CANVAS_SEARCHES):
         found, gaps = follow_ids(plan, app, names)
         sent: set[str] = set()
         unsent: set[str] = set()
-        for name, tasks in found.items():
+        for name, tasks in (*found.items(), *on_workers.held.items()):
             if tasks.sent or name not in result.ended:
                 members.setdefault(name, set()).update(tasks.sent, tasks.unsent)
                 sent |= tasks.sent
@@ -104,12 +104,13 @@ def _cancel_canvases(
     followed = {name for name, ids in members.items() if ids & cancelled}
     recognized = [name for name in result.unknown if name in members]
     ended = [*result.ended, *recognized]
+    if not on_workers.warnings:
+        gaps = [gap for gap in gaps if gap != UNSEARCHABLE]
     may_have_missed_members = followed and set(gaps) - {UNDECODABLE}
     # If a store was unavailable to the removal, the result already says so.
     unseen = result.unseen or tuple(gaps)
-    can_follow = pending.broker.admin.is_searchable or plan.records is not None
-    if not can_follow:
-        unseen += (_UNFOLLOWED_WARNING,)
+    if plan.records is None:
+        unseen += tuple(on_workers.warnings)
     return msgspec.structs.replace(
         result,
         unsent=tuple(prevented),

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from celery import Celery
 
 #: A worker whose event loop is blocked for longer than this is not seen.
-_REPLY_TIMEOUT_S = 1.5
+REPLY_TIMEOUT_S = 1.5
 
 
 class UnreadableReplies(BrokerError):
@@ -114,7 +114,7 @@ def query_stopping_tasks(plan: Plan, app: Celery, workers: Sequence[str] | None)
             arguments={"stopping": True},
             destination=workers and list(workers),
             reply=True,
-            timeout=_REPLY_TIMEOUT_S,
+            timeout=REPLY_TIMEOUT_S,
         )
     return {
         task_id: worker
@@ -179,8 +179,8 @@ def pool_of_worker(worker: str) -> str:
 
 def _make_inspector(control: Any, names: Sequence[str] | None = None) -> Any:
     if names is None:
-        return control.inspect(timeout=_REPLY_TIMEOUT_S)
-    return control.inspect(destination=list(names), limit=len(names), timeout=_REPLY_TIMEOUT_S)
+        return control.inspect(timeout=REPLY_TIMEOUT_S)
+    return control.inspect(destination=list(names), limit=len(names), timeout=REPLY_TIMEOUT_S)
 
 
 def _task_from_inspect_reply(info: dict[str, Any], worker: str, *, is_running: bool) -> TaskOnWorker:

@@ -18,6 +18,7 @@ from celery.worker.request import Request
 from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors.processes.message_copy import copy_message
 from celeriac.executors.processes.slot_memory import Field
+from celeriac.worker.cancelled_canvases import CANVASES, markers_in
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -74,7 +75,7 @@ def _handle_control_command(
     translate = _TRANSLATIONS.get(name)
     if translate is not None and name in _FORWARDED_FIRST:
         _forward_command_to_slots(pool, translate, panel_state, arguments)
-    pool.refresh_worker_state(with_waiting=name in _NEEDS_WAITING_TASKS)
+    pool.refresh_worker_state(with_waiting=name in _NEEDS_WAITING_TASKS or CANVASES in arguments)
     reply = handler(panel_state, **arguments)
     if (
         translate is not None
@@ -97,7 +98,8 @@ SlotCommand = tuple[str, dict[str, Any]]
 
 def _revoke_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:
     ids = arguments["task_id"]
-    return "revoke", {"task_ids": [ids] if isinstance(ids, str) else list(ids or ())}
+    task_ids = [ids] if isinstance(ids, str) else list(ids or ())
+    return "revoke", {"task_ids": [*task_ids, *markers_in(arguments)]}
 
 
 def _hello_command_for_slots(app: Celery, arguments: dict[str, Any]) -> SlotCommand:

@@ -91,12 +91,15 @@ def read_ending(context: FlowContext, message: TaskMessage) -> Ending | None:
     return None
 
 
-def has_stored_revocation(context: FlowContext, message: TaskMessage) -> bool:
+def has_stored_revocation(context: FlowContext, message: TaskMessage, name: str | None = None) -> bool:
     """Return whether a message's task has been revoked. During an outage, assume that it has not.
 
     The id may be used again once Celery's workers would have forgotten its revocation.
+
+    Args:
+        name: What to look for instead of the task's id.
     """
-    return is_revoked_since(context, message.id, _earliest_revocation_of(message))
+    return is_revoked_since(context, name or message.id, _earliest_revocation_of(message))
 
 
 def is_revoked_since(context: FlowContext, task_id: str, since: float) -> bool:

@@ -1,0 +1,76 @@
+"""Has the workers cancel the tasks of a chain, a group or a chord, because the broker cannot be searched for them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from celery.states import FAILURE
+
+from celeriac.control.cancelling.lookups import read_result_state
+from celeriac.control.fleet.worker_queries import REPLY_TIMEOUT_S, open_remote_control
+from celeriac.control.listing.following import CanvasTasks
+from celeriac.errors import CeleriacError
+from celeriac.flow.interventions.revocations import store_revocations
+from celeriac.plan import Plan
+from celeriac.runtime import flow_of
+from celeriac.units import format_names
+from celeriac.worker.cancelled_canvases import CANVASES, build_revoke_arguments, marker_of
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+_MAX_WORKERS_NAMED = 3
+
+
+class WorkerReplies(NamedTuple):
+    """The tasks that workers are holding for each id, and a sentence for each way in which others may still run."""
+
+    held: dict[str, CanvasTasks]
+    warnings: list[str]
+
+
+def cancel_on_workers(plan: Plan, app: Celery, names: Sequence[str]) -> WorkerReplies:
+    """Make workers revoke the tasks of these canvases as they arrive. The caller must stop those that they hold.
+
+    Raises:
+        BrokerError: If the broker is unreachable.
+    """
+    # The marker of a canvas that has failed would revoke the replay of its dead letter.
+    markers = [marker_of(name) for name in names if read_result_state(app, name) != FAILURE]
+    is_stored = _store_markers(app, markers)
+    with open_remote_control(plan, app) as control:
+        arguments = build_revoke_arguments(names, markers)
+        replies = control.broadcast("revoke", arguments=arguments, reply=True, timeout=REPLY_TIMEOUT_S)
+    answers = {worker: answer for reply in replies or () for worker, answer in reply.items()}
+    held: defaultdict[str, CanvasTasks] = defaultdict(CanvasTasks)
+    for answer in answers.values():
+        for name, tasks in answer.get(CANVASES, {}).items():
+            held[name].sent.update(tasks)
+            held[name].unsent.update(*tasks.values())
+
+    warnings = []
+    if unaware := sorted(worker for worker, answer in answers.items() if CANVASES not in answer):
+        workers = format_names(unaware, _MAX_WORKERS_NAMED)
+        warnings.append(_describe_risk(f"on workers that run an earlier release or stock Celery: {workers}"))
+    if not is_stored:
+        warnings.append(
+            _describe_risk("on a worker that starts later, because the cancellation was not stored")
+        )
+    return WorkerReplies(dict(held), warnings)
+
+
+def _store_markers(app: Celery, markers: Sequence[str]) -> bool:
+    flow = flow_of(app)
+    if flow is None:
+        return False
+    try:
+        store_revocations(flow.context, markers)
+    except (CeleriacError, OSError):
+        return False
+    return True
+
+
+def _describe_risk(where: str) -> str:
+    return f"If an id is that of a chain, group or chord, its other tasks still run {where}."

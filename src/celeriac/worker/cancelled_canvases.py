@@ -1,0 +1,91 @@
+"""Cancels a chain, a group or a chord by its id, on a broker that cannot be searched for its tasks.
+
+Each task's message names the ids that stand for its whole canvas. So such an id is revoked under a *marker*, and a
+worker revokes every task that arrives with that id. A marker is kept like any revocation: in the workers' memory, which
+they pass to new workers, and in the coordination store. The plain id would not do, because Celery's own `revoke` of a
+chain's last step leaves the earlier steps running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import wraps
+from typing import Any
+
+from celery import Celery
+from celery.worker import state
+from celery.worker.control import Panel
+
+from celeriac.flow.interventions.revocations import has_stored_revocation
+from celeriac.message import TaskMessage
+from celeriac.message.canvas import enclosing_canvas_ids, upcoming_task_ids
+from celeriac.runtime import flow_of
+from celeriac.worker.revoking import ask_to_compensate
+
+#: The field of the revoke command that names canvases, and that of the reply, which has their tasks on the worker.
+#: Earlier releases ignore it, whereas a separate command would make them log an error.
+CANVASES = "celeriac_canvases"
+_MARKERS = "celeriac_markers"
+
+
+def marker_of(canvas_id: str) -> str:
+    """Return the name under which all tasks of a canvas are revoked."""
+    return f"canvas:{canvas_id}"
+
+
+def build_revoke_arguments(canvas_ids: Sequence[str], markers: Sequence[str]) -> dict[str, Any]:
+    """Return the arguments of a revoke command that passes on markers, and asks for the tasks of these canvases."""
+    return {"task_id": [], CANVASES: list(canvas_ids), _MARKERS: list(markers)}
+
+
+def markers_in(arguments: Mapping[str, Any]) -> list[str]:
+    """Return the markers among the arguments of a revoke command."""
+    return list(arguments.get(_MARKERS) or ())
+
+
+def is_in_cancelled_canvas(app: Celery, message: Any) -> bool:
+    """Return whether a received message must be revoked. A task in `on_cancel` is asked to compensate instead."""
+    markers = list(map(marker_of, _canvas_ids_of(message)))
+    if not markers:
+        return False
+    task = TaskMessage(headers=message.headers)
+    if not (any(marker in state.revoked for marker in markers) or _has_stored_marker(app, task, markers)):
+        return False
+    return not ask_to_compensate(app, [task.id], is_patient=True)
+
+
+def _has_stored_marker(app: Celery, task: TaskMessage, markers: Iterable[str]) -> bool:
+    flow = flow_of(app)
+    return flow is not None and any(has_stored_revocation(flow.context, task, marker) for marker in markers)
+
+
+def _canvas_ids_of(message: Any) -> set[str]:
+    ids = enclosing_canvas_ids(message.payload)
+    group = message.headers.get("group")
+    if isinstance(group, str):
+        ids.add(group)
+    return ids
+
+
+def _find_held_tasks(canvas_ids: Iterable[str]) -> dict[str, dict[str, list[str]]]:
+    """Return the running and reserved tasks of each canvas, each with the ids of the tasks that follow it."""
+    wanted = set(canvas_ids)
+    found: dict[str, dict[str, list[str]]] = {}
+    for request in list(state.requests.values()):
+        for canvas_id in wanted & {request.id, *_canvas_ids_of(request.message)}:
+            found.setdefault(canvas_id, {})[request.id] = sorted(upcoming_task_ids(request.message.payload))
+    return found
+
+
+def _revoking_canvases(revoke: Callable[..., object]) -> Callable[..., object]:
+    @wraps(revoke)
+    def receive(panel: Any, **arguments: Any) -> object:
+        if CANVASES not in arguments:
+            return revoke(panel, **arguments)
+        state.revoked.update(markers_in(arguments))
+        return {CANVASES: _find_held_tasks(arguments[CANVASES])}
+
+    return receive
+
+
+Panel.data["revoke"] = _revoking_canvases(Panel.data["revoke"])
