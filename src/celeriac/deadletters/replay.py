@@ -24,6 +24,7 @@ from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, loa
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.deadletters.later_runs import LaterRuns, find_later_runs
 from celeriac.errors import LetterError, PayloadError, QueueFull, SecurityError
+from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
 from celeriac.message.user_data import hide_key
@@ -190,7 +191,9 @@ class DeadLetterReplayer:
             for letter_id in self._records.claim_all(letter_ids, token, target):
                 claimed[letter_id] = _build_claim(found[letter_id], token, later[letter_id])
                 if owner := self._stream_owner(found[letter_id], claimed[letter_id]):
-                    reopen_stream(*owner, starts_over=from_step == START)
+                    context, message = owner
+                    reopen_stream(context, message, starts_over=from_step == START)
+                    get_flow_control(self._app).forget_failure(message)
         return claimed
 
     def _stream_owner(self, letter: Letter | None, claim: _Claim) -> tuple[FlowContext, TaskMessage] | None:

@@ -10,9 +10,10 @@ from typing import Literal
 from celery import Celery, states
 from celery.exceptions import Ignore, Reject, Retry
 
+from celeriac.compat.celery import task_registry
 from celeriac.coordination import Coordination, tables_exist
 from celeriac.coordination.permits import UNLIMITED
-from celeriac.errors import CeleriacError, NotNow
+from celeriac.errors import CeleriacError, CoordinationError, NotNow
 from celeriac.flow.admission import FlowAdmission
 from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
@@ -147,12 +148,19 @@ class FlowControl:
 
     def release_dependents_of_succeeded_task(self, message: TaskMessage) -> None:
         """Release the dependents of a task whose result is stored. This happens in the background."""
-        is_ignored = message.headers.get("ignore_result")
+        has_result = not self._leaves_no_state(message)
+        is_result_certain = has_result and message.headers.get("ignore_result") is False
         for task_id in (message.id, *(message.calls or ())):
-            if is_ignored is False:
+            if is_result_certain:
                 self.outcomes.add_success_with_result(str(task_id))
             else:
-                self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=not is_ignored)
+                self.outcomes.add_finished_task(str(task_id), states.SUCCESS, has_result=has_result)
+
+    def _leaves_no_state(self, message: TaskMessage) -> bool:
+        """Return whether a task's end is in neither the result backend nor the records of a `call`."""
+        task = task_registry(self.context.app).get(message.name)
+        is_ignored = message.headers.get("ignore_result") or (task is not None and task.ignore_result)
+        return (is_ignored or not self.context.has_result_backend) and not wire.has_caller(message.headers)
 
     def release_waiters_of_unsuccessful_task(
         self,
@@ -172,11 +180,10 @@ class FlowControl:
         task_ids = [message.id, *map(str, message.calls or ()), *successors]
         state = states.FAILURE if ending in ("dead", "failed") else states.REVOKED
         if message.caller is None:  # `end_children` covers the dependents of a child.
-            self.outcomes.record_outcomes_now(task_ids, state)
+            has_result = not self._leaves_no_state(message)
+            self.outcomes.record_outcomes_now(task_ids, state, has_result=has_result)
             for task_id in task_ids:
-                self.outcomes.add_finished_task(
-                    task_id, state, has_result=not message.headers.get("ignore_result")
-                )
+                self.outcomes.add_finished_task(task_id, state, has_result=has_result)
         if message.key is None or not (message.name and message.id):
             return
         if ending == "dead":
@@ -196,6 +203,12 @@ class FlowControl:
                 with suppress(CeleriacError):  # The ledger drops a task that does not return.
                     SharedLedger(self.store, limit.name, {}).withdraw(message.id)
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
+
+    def forget_failure(self, message: TaskMessage) -> None:
+        """Let new dependents of a dead letter wait for its replay. During an outage, they fail as before it."""
+        if message.caller is None and self.steering.plan_uses_task_dependencies():
+            with suppress(CoordinationError):
+                self.dependencies.forget_failures([message.id, *map(str, message.calls or ())])
 
     def end_children(self, task_ids: Sequence[str], state: str) -> None:
         """Record the end of tasks that a `call` waits for. Raises `CoordinationError` during an outage."""

@@ -13,7 +13,6 @@ from simulation.scenario import (
     CHOSEN_IDS,
     MERGING,
     NEWEST_WINS,
-    OUTCOME_REMEMBERED_S,
     PLAN_CHANGES,
     REUSES,
     SCHEDULES,
@@ -95,10 +94,6 @@ def _may_die(history: History, call: Call) -> bool:
         or any(not each.has_succeeded or each.is_replayed or each.is_targeted for each in call.needs)
         # A task whose worker died before storing its result can be superseded instead of being run again.
         or (bool(call.needs) and bool(history.faults) and history.scenario.has(*NEWEST_WINS))
-        or (
-            history.scenario.has("ignore_result")
-            and any(_is_forgotten(each, call.sent_at) for each in call.needs)
-        )
         or (call.send.task == "work" and "remove task" in history.actions)
         # An unknown task becomes a dead letter if the broker does not accept its postponed message.
         or (
@@ -109,10 +104,6 @@ def _may_die(history: History, call: Call) -> bool:
         # `replace()` and `retry()` raise in the task if they cannot publish.
         or (bool(call.runs) and bool(history.faults))
     )
-
-
-def _is_forgotten(call: Call, at: float) -> bool:
-    return bool(call.runs) and call.runs[-1].ended_at + OUTCOME_REMEMBERED_S <= at
 
 
 def _duplicates(history: History, call: Call) -> list[Call]:

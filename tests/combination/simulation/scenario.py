@@ -75,9 +75,9 @@ FAULTS = (*HAND_OFF_FAULTS, "kill", "coordination outage", "broker outage", "res
 
 #: The named rate of each task, and of the shared limit.
 TOKENS_PER_S = 10
-#: How long after its end a task without a stored result can be named in `after=`.
-OUTCOME_REMEMBERED_S = 30.0
 SLOTS_PER_WORKER = 2
+#: A feature that only saved scenarios have. Outcomes from before a plan's first `after=` may be forgotten.
+FIRST_USE_OF_AFTER = "first use of after"
 
 
 @dataclass(frozen=True)
@@ -213,7 +213,7 @@ class Scenario:
         values["features"] = tuple(values.get("features", ()))
         values["steps"] = tuple(_STEP_TYPES[kind](**given) for kind, given in values["steps"])
         scenario = cls(**values)
-        if unknown := sorted(scenario._names - _KNOWN_NAMES):
+        if unknown := sorted(scenario._names - _KNOWN_NAMES - {FIRST_USE_OF_AFTER}):
             raise ValueError(f"unknown policies, features, forms or actions: {', '.join(unknown)}")
         return scenario
 

@@ -17,6 +17,9 @@ from celery import chain, chord, current_task, group
 import celeriac
 from applications import typical
 from celeriac.errors import CallError, NotNow
+from celeriac.flow import get_flow_control
+from celeriac.message import TaskMessage
+from celeriac.message.dependencies import dependency_headers
 from celeriac.steps.runs.run import Interruption
 from simulation import properties
 from simulation.faults import DISTANT_SENDER, INJECTOR, ArmedFault, Outage, describe_callers
@@ -24,6 +27,7 @@ from simulation.history import Call, History, Observation, Run, Strike
 from simulation.scenario import (
     CANVASES,
     CHOSEN_IDS,
+    FIRST_USE_OF_AFTER,
     PLAN_CHANGES,
     REUSES,
     SCHEDULES,
@@ -110,6 +114,9 @@ class World:
         self._observer = self._create_node()
         if self._deployment.has_outbox_table:
             self._observer.create_outbox()
+        needs_outcomes = self._scenario.has("after") and self._scenario.has("ignore_result")
+        if needs_outcomes and not self._scenario.has(FIRST_USE_OF_AFTER):
+            self._use_after_once()
         if not self._scenario.has("late workers"):
             self._start_first_workers()
         INJECTOR.hand_offs = 0
@@ -131,6 +138,11 @@ class World:
                     self._audit()
         self._start_first_workers()
         self._finish()
+
+    def _use_after_once(self) -> None:
+        """Make the plan record outcomes, as it does from its first call with `after=`."""
+        dependent = TaskMessage(headers=dependency_headers("earlier"))
+        get_flow_control(self._observer.app).dependencies.register_awaited_tasks([dependent])
 
     def pin_faults(self) -> Scenario:
         """Return the scenario with only the hand-off faults that have struck, each of which names its site."""
@@ -435,12 +447,7 @@ class World:
 
     def _can_be_awaited(self, call: Call) -> bool:
         may_be_reused = call.send.form in CHOSEN_IDS and self._scenario.has(*REUSES)
-        if call.status != "accepted" or call.is_dropped or may_be_reused:
-            return False
-        # A command that ends a call forgets its outcome. The dependent then waits for 30 days, unless the
-        # pending tasks can be searched.
-        is_opaque = self._scenario.has("encryption", "compression", "opaque broker")
-        return not (call.is_targeted and is_opaque and self._scenario.has("ignore_result"))
+        return call.status == "accepted" and not (call.is_dropped or may_be_reused)
 
     def _find_reusable_call(self, send: Send) -> Call | None:
         """Return the call whose id a send reuses. The id of a revoked call stays revoked for hours."""

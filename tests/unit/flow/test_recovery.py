@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 import time_machine
@@ -12,12 +14,15 @@ from kombu.exceptions import OperationalError
 
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Batch, Policy, Queue, Unique
+from celeriac.control.letters import DeadLetterService
 from celeriac.coordination.sql.permits import SqlPermitStore
+from celeriac.deadletters import CallEdit
 from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.merging.claims import UniquenessClaimStore
 from celeriac.flow.merging.unique import duplicate_rule_from_policy, iter_claims
 from celeriac.publish import publisher
+from celeriac.records import LetterFilter
 from faults.failing import failing
 from support.messages import take_all
 from support.waiting import eventually
@@ -295,6 +300,63 @@ def test_a_dependent_learns_of_a_failure_that_could_not_be_recorded_at_once(make
     with failing(shop.flow.dependencies, record, OUTAGE, spared=range(2, 9999)):
         assert shop.work(dependent.ready) == ["first"]
     assert shop.take_dead_letters() == {first.id: "failed", dependent.id: "failed"}
+
+
+def make_shop_that_has_used_after(make_shop: MakeShop) -> Shop:
+    """Return an app whose outcomes are never reported in the background, as if it died after each task."""
+    shop = make_shop()
+    shop.b.apply_async(("never",), after=["unsent"])
+    shop.flow.steering.refresh()
+    shop.flow.outcomes.add_finished_task = Mock()
+    return shop
+
+
+@pytest.mark.parametrize("left_state", [None, "PROGRESS", "RETRY", "FAILURE"])
+def test_a_later_dependent_runs_after_a_success_that_stored_no_result(
+    make_shop: MakeShop, left_state: str | None
+) -> None:
+    shop = make_shop_that_has_used_after(make_shop)
+    first = shop.a.apply_async(("first",), ignore_result=True)
+    if left_state:
+        shop.app.backend.store_result(first.id, None, left_state)
+    shop.work()
+    dependent = make_shop().b.apply_async(("second",), after=[first.id])
+    assert shop.work(dependent.ready) == ["first", "second"]
+
+
+def test_a_later_dependent_fails_after_a_failure_that_stored_no_result(make_shop: MakeShop) -> None:
+    shop = make_shop_that_has_used_after(make_shop)
+    first = shop.a.apply_async(("first",), {"fails": True}, ignore_result=True)
+    shop.work()
+    dependent = make_shop().b.apply_async(("never",), after=[first.id])
+    assert shop.work(dependent.ready) == ["first"]
+    assert "ended as FAILURE" in str(dependent.result)
+
+
+def test_a_dependent_waits_for_the_replay_of_a_task_that_stored_no_result(make_shop: MakeShop) -> None:
+    shop = make_shop_that_has_used_after(make_shop)
+    first = shop.a.apply_async(("first",), {"fails": True}, ignore_result=True)
+    shop.work()
+    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+        letters.record_queued_letters()
+        [letter] = letters.matching(LetterFilter())
+        letters.edit(letter, CallEdit(kwargs={"fails": False}))
+        letters.replay([letter])
+    dependent = shop.b.apply_async(("second",), after=[first])
+    assert shop.work(dependent.ready) == ["first", "first", "second"]
+
+
+@pytest.mark.parametrize(("is_awaited", "expected"), [(False, ""), (True, "SUCCESS unstored")])
+def test_an_outcome_outlasts_results_only_if_it_is_awaited(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, is_awaited: bool, expected: str
+) -> None:
+    shop = make_shop_that_has_used_after(make_shop)
+    first = shop.a.apply_async(("first",), ignore_result=True)
+    shop.work()
+    if is_awaited:
+        shop.b.apply_async(("second",), after=["unsent", first])
+    skip_minutes(shop, shop.app.conf.result_expires.total_seconds() / 60 + 1)
+    assert list(shop.flow.dependencies.read_recorded_states([first.id])) == [expected]
 
 
 def test_an_outage_of_the_results_delays_only_the_dependents(

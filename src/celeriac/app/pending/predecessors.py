@@ -1,7 +1,8 @@
 """Finds out whether a task that is named in `after=` can still finish.
 
-A task leaves no trace if it ends without a stored result before anything waits for it. Its dependents would wait for
-ever, so workers search the stores of pending tasks for it.
+A task has no recorded outcome if another program has deleted its message, if the outcome has expired, or if it ended
+before the plan's first `after=`. Its dependents or its parent would wait for ever, so workers search the stores of
+pending tasks for it.
 """
 
 from __future__ import annotations

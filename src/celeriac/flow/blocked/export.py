@@ -14,7 +14,7 @@ from uuid import uuid4
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.coordination import ABSENT
+from celeriac.coordination import ABSENT, ConditionalWrite
 from celeriac.coordination.permits import (
     NO_PLACE,
     RESEND_AFTER,
@@ -42,8 +42,9 @@ from celeriac.flow.waits.dependencies import (
     child_report_key,
     parse_dependency_header_item,
     task_outcome_document_key,
+    unawaited_outcome_ttl,
 )
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 
 #: A chunk must be moved before the old store's sweeper resends it.
 _CHUNK = 50
@@ -207,17 +208,34 @@ def _release_tasks_with_finished_waits(source: FlowContext, target: FlowControl)
     """Release moved tasks whose predecessor or event has since been recorded in the old store."""
     names = target.context.names
     dependencies = TaskDependencyTracker(source)
-    for key in source.store.document_keys(task_outcome_document_key("")):
-        found = source.store.load_document(key)
-        known = target.store.load_document(key)
-        if found and found.value and not (known and known.value):
-            task_id = key.removeprefix(task_outcome_document_key(""))
-            _copy_outcome(source, target.context, task_id, found.value, known.version if known else ABSENT)
-            target.dispatcher.release_all_parked_tasks(names.permit_queue_name("after", task_id))
+    keys = iter(source.store.document_keys(task_outcome_document_key("")))
+    while chunk := list(islice(keys, _CHUNK)):
+        _copy_outcomes(source, target, chunk)
     for limit in target.context.permits.active_limit_names(names.permit_queue_name("event", ""), UNLIMITED):
         event = names.parse_permit_queue_name(limit)[1]
         if dependencies.has_event_happened(source.names.permit_queue_name("event", event)):
             target.emit_event(event)
+
+
+def _copy_outcomes(source: FlowContext, target: FlowControl, keys: Sequence[str]) -> None:
+    """Copy the outcomes that the new store lacks, and release their dependents there."""
+    documents = zip(keys, source.store.load_documents(keys), target.store.load_documents(keys), strict=True)
+    unawaited = []
+    for key, found, known in documents:
+        if not (found and found.value) or (known and known.value):
+            continue
+        task_id = key.removeprefix(task_outcome_document_key(""))
+        if known is None and not wire.may_be_child_id(task_id):
+            unawaited.append(ConditionalWrite(key, ABSENT, found.value))
+            continue
+        _copy_outcome(source, target.context, task_id, found.value, known.version if known else ABSENT)
+        target.dispatcher.release_all_parked_tasks(target.context.names.permit_queue_name("after", task_id))
+    versions = target.store.compare_and_swap_many(unawaited, unawaited_outcome_ttl(target.context))
+    just_awaited = [
+        write.key for write, version in zip(unawaited, versions, strict=True) if version == ABSENT
+    ]
+    if just_awaited:
+        _copy_outcomes(source, target, just_awaited)
 
 
 def _copy_outcome(source: FlowContext, target: FlowContext, task_id: str, state: bytes, version: int) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 
 from celery import states
+from celery.utils.time import maybe_timedelta
 
 from celeriac.coordination import ABSENT, ConditionalWrite
 from celeriac.coordination.permits import (
@@ -39,6 +40,9 @@ _EVENT_TTL = timedelta(days=1)
 OUTCOME_TTL = timedelta(days=30)
 #: In place of a state: the report that a task with `after=` needs a child's outcome, and not only its parent.
 AWAITED = "AWAITED"
+#: The recorded success of a task that stores no result. Any state that it has in the result backend is older.
+_UNSTORED_SUCCESS = "SUCCESS unstored"
+_SHORTEST_UNAWAITED_TTL = timedelta(hours=1)
 _CHUNK = 500
 
 
@@ -64,6 +68,15 @@ def dependency_wait_deadline(message: TaskMessage) -> float:
 def task_outcome_document_key(task_id: str) -> str:
     """Return the key of an awaited task's document. Its value is empty until the task has finished."""
     return f"outcome:{digest_if_too_long(task_id)}"
+
+
+def unawaited_outcome_ttl(context: FlowContext) -> timedelta:
+    """Return how long to keep an outcome that no task is waiting for: as long as a result, within the plan's limit."""
+    longest = context.plan.keep_outcomes
+    expires = maybe_timedelta(context.app.conf.result_expires)
+    if not expires:
+        return longest
+    return min(max(expires, _SHORTEST_UNAWAITED_TTL), longest)
 
 
 def child_report_key(context: FlowContext, *parts: str) -> str:
@@ -102,16 +115,23 @@ class TaskDependencyTracker:
             possible_children = filter(wire.may_be_child_id, chunk)
             report_keys = [child_report_key(self._context, item, AWAITED) for item in possible_children]
             self.overwrite_documents(report_keys, b"")
-            self._refresh_outcomes(chunk)
+            if just_recorded := self._refresh_outcomes(chunk):
+                self._refresh_outcomes(just_recorded)
 
-    def _refresh_outcomes(self, task_ids: Sequence[str]) -> None:
-        """Give each task an outcome document that agrees with the result backend."""
+    def _refresh_outcomes(self, task_ids: Sequence[str]) -> list[str]:
+        """Give each task an outcome document that agrees with the result backend, and that lasts for `keep_outcomes`.
+
+        Returns:
+            The tasks whose documents another process has written in the meantime.
+        """
         keys = [task_outcome_document_key(task_id) for task_id in task_ids]
         documents = self._context.store.load_documents(keys)
-        changes = []
+        changes = {}
         for task_id, key, found in zip(task_ids, keys, documents, strict=True):
             state = self.read_result_state_or_pending(task_id)
-            if state in states.READY_STATES:
+            if found is not None and found.value.decode() == _UNSTORED_SUCCESS:
+                value = found.value
+            elif state in states.READY_STATES:
                 value = state.encode()
             elif found is not None and state == states.PENDING:
                 value = found.value
@@ -120,13 +140,40 @@ class TaskDependencyTracker:
                 value = b""
 
             if found is None:
-                changes.append(ConditionalWrite(key, ABSENT, value))
-            elif value != found.value:
-                changes.append(ConditionalWrite(key, found.version, value))
-            elif value and wire.may_be_child_id(task_id):
-                # Its parent may have shortened the outcome's life.
-                self._store_final_task_state(task_id, value.decode())
-        self._context.store.compare_and_swap_many(changes, self._context.plan.keep_outcomes)
+                changes[task_id] = ConditionalWrite(key, ABSENT, value)
+            elif value or found.value:
+                # Even an equal value is written, because an outcome that nothing awaited has a shorter life.
+                changes[task_id] = ConditionalWrite(key, found.version, value)
+        ttl = self._context.plan.keep_outcomes
+        versions = self._context.store.compare_and_swap_many(list(changes.values()), ttl)
+        return [task_id for task_id, version in zip(changes, versions, strict=True) if version == ABSENT]
+
+    def record_unstored_outcomes(self, outcomes: Mapping[str, str]) -> list[ParkedMessage]:
+        """Record the final states of tasks that store no result, and return the hand-offs of their dependents."""
+        task_ids = list(outcomes)
+        handoffs: list[ParkedMessage] = []
+        for start in range(0, len(task_ids), _CHUNK):
+            chunk = task_ids[start : start + _CHUNK]
+            values = {task_id: _unstored_state(task_id, outcomes[task_id]) for task_id in chunk}
+            writes = [
+                ConditionalWrite(task_outcome_document_key(task_id), ABSENT, value.encode())
+                for task_id, value in values.items()
+            ]
+            versions = self._context.store.compare_and_swap_many(writes, unawaited_outcome_ttl(self._context))
+            # A dependent's sender creates the document. If it could not, the next report releases the dependent.
+            known = {
+                task_id: values[task_id]
+                for task_id, version in zip(chunk, versions, strict=True)
+                if version == ABSENT
+            }
+            handoffs += self.record_outcomes_and_release_dependents(known)
+        return handoffs
+
+    def forget_failures(self, task_ids: Sequence[str]) -> None:
+        """Clear the recorded failures of tasks that are about to run again, so that new dependents wait for them."""
+        recorded = zip(task_ids, self.read_recorded_states(task_ids), strict=True)
+        failed = [task_id for task_id, state in recorded if state in states.PROPAGATE_STATES]
+        self.overwrite_documents(list(map(task_outcome_document_key, failed)), b"")
 
     def record_outcomes_and_release_dependents(
         self, outcomes: Mapping[str, str | None]
@@ -149,9 +196,12 @@ class TaskDependencyTracker:
                 if found is None and not queue.parked:
                     continue
                 state = outcomes[task_id] or self._context.read_result_state(task_id)
-                if state in states.READY_STATES:
-                    if found is None or found.value != state.encode():
-                        self._store_final_task_state(task_id, state)
+                if state not in states.READY_STATES and state != _UNSTORED_SUCCESS:
+                    continue
+                is_new = found is None or not found.value.decode().startswith(state)
+                if is_new:
+                    self._store_final_task_state(task_id, state)
+                if is_new or queue.parked:
                     handoffs += store.permits.release_next_parked_tasks(queue.limit, UNLIMITED)
         return handoffs
 
@@ -399,6 +449,13 @@ class TaskDependencyTracker:
             if is_stored or store.compare_and_swap(key, found.version if found else ABSENT, value) != ABSENT:
                 self._is_tracking_enabled = tracks_outcomes
                 return
+
+
+def _unstored_state(task_id: str, state: str) -> str:
+    # A parent compares the states of its children with Celery's.
+    if state == states.SUCCESS and not wire.may_be_child_id(task_id):
+        return _UNSTORED_SUCCESS
+    return state
 
 
 def _mark_message_timed_out(message: TaskMessage) -> TaskMessage:

@@ -1,10 +1,15 @@
-"""Records the outcomes of this process's tasks and releases their dependents, in background batches."""
+"""Records the outcomes of this process's tasks, and releases their dependents.
+
+Nothing is recorded until a task of the plan has been sent with `after=`. From then on, a task that stores no result
+records its outcome before it is acknowledged. Other outcomes are recorded in background batches, if they are awaited.
+"""
 
 from __future__ import annotations
 
 import math
 import time
 from collections import deque
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -20,8 +25,8 @@ from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.system.deadlines import call_with_timeout
 from celeriac.system.loops import BackgroundLoop
 
-#: A task without a stored result can finish just before its dependent is sent. It is reported again at these ages.
-_REPEAT_AT_S = (2.0, 30.0)
+#: How long an outcome waits in memory for the first task of a plan that is sent with `after=`.
+_REMEMBER_S = 30.0
 _BATCH_DELAY_S = 0.02
 _IDLE_DELAY_S = 1.0
 _UNSTORED_DELAY_S = 3.0
@@ -46,8 +51,7 @@ class TaskOutcomeRecorder:
         self._overrides = context.steering
         self._dependencies = dependencies
         self._dispatcher = dispatcher
-        #: The outcomes that are waiting for their first report, and for each repetition.
-        self._stages: list[deque[_TaskOutcome]] = [deque(maxlen=_MAX_REMEMBERED) for _ in (0, *_REPEAT_AT_S)]
+        self._unreported: deque[_TaskOutcome] = deque(maxlen=_MAX_REMEMBERED)
         self._is_idle = False
         #: When the newest task without a stored result finished.
         self._unstored_at = -math.inf
@@ -77,7 +81,7 @@ class TaskOutcomeRecorder:
         return isinstance(self._context.app.backend, ResultBackend)
 
     def _add(self, task_id: str, state: str | None, *, has_result: bool) -> None:
-        self._stages[0].append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
+        self._unreported.append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
         if not has_result:
             self._unstored_at = time.monotonic()
         if not self._loop.is_running:
@@ -88,29 +92,41 @@ class TaskOutcomeRecorder:
             self._is_idle = False
             self._loop.wake()
 
-    def record_outcomes_now(self, task_ids: list[str], state: str) -> None:
+    def record_outcomes_now(self, task_ids: list[str], state: str, *, has_result: bool = False) -> None:
         """Record outcomes before their message is acknowledged, so that a crash cannot lose them."""
-        if self._overrides.plan_uses_task_dependencies():
-            try:
-                self._dispatcher.publish_released_tasks(
-                    self._dependencies.record_outcomes_and_release_dependents(dict.fromkeys(task_ids, state))
-                )
-            except Exception as error:  # The background report is the second chance.
-                emit("flow", "flow.sweep_failed", error=str(error))
+        if not self._overrides.plan_uses_task_dependencies():
+            return
+        try:
+            self._report([_TaskOutcome(task_id, state, has_result, time.monotonic()) for task_id in task_ids])
+        except Exception as error:  # The background report is repeated until the store has it.
+            emit("flow", "flow.sweep_failed", error=str(error))
+
+    def _report(self, outcomes: Iterable[_TaskOutcome]) -> None:
+        stored: dict[str, str | None] = {}
+        unstored: dict[str, str] = {}
+        for outcome in outcomes:
+            if outcome.has_result or outcome.state is None:
+                stored[outcome.task_id] = outcome.state
+            else:
+                unstored[outcome.task_id] = outcome.state
+        self._dispatcher.publish_released_tasks(self._dependencies.record_unstored_outcomes(unstored))
+        self._dispatcher.publish_released_tasks(
+            self._dependencies.record_outcomes_and_release_dependents(stored)
+        )
 
     def _report_before_exit(self, **_: Any) -> None:
         """Report the outcomes that only this process knows. The sweeper finds a stored result by itself."""
 
         def report() -> None:
             self._loop.stop(_EXIT_WAIT_S)  # An iteration holds the outcomes that it is reporting.
-            remembered = [outcome for stage in reversed(self._stages) for outcome in stage.copy()]
-            unstored = {outcome.task_id: outcome.state for outcome in remembered if not outcome.has_result}
+            unstored = [outcome for outcome in self._unreported.copy() if not outcome.has_result]
+            if not unstored:
+                return
             self._overrides.refresh()  # The first dependent may have been sent since the last read.
             if self._overrides.outcomes_are_tracked:
-                handoffs = self._dependencies.record_outcomes_and_release_dependents(unstored)
-                self._dispatcher.publish_released_tasks(handoffs)
+                self._report(unstored)
 
-        if time.monotonic() - self._unstored_at < _REPEAT_AT_S[-1]:
+        if self._unstored_at > -math.inf:
             try:
                 call_with_timeout(report, _EXIT_WAIT_S)
             except Exception as error:  # The result backend is involved too.
@@ -119,39 +135,26 @@ class TaskOutcomeRecorder:
     def _record_collected_outcomes(self) -> float:
         is_tracking = self._overrides.plan_uses_task_dependencies()
         self._is_idle = True
-        now = time.monotonic()
-        unreported = self._stages[0]
         if not is_tracking:
-            return self._wait_for_first_dependent(now)
-        was_busy = bool(unreported)
-        self._is_idle = not was_busy
-        for number, (stage, age_s) in enumerate(zip(self._stages, (0.0, *_REPEAT_AT_S), strict=True)):
-            due = []
-            while stage and now - stage[0].finished_at >= age_s:
-                due.append(stage.popleft())
-            try:
-                handoffs = self._dependencies.record_outcomes_and_release_dependents(
-                    {outcome.task_id: outcome.state for outcome in due}
-                )
-            except Exception:
-                stage.extendleft(reversed(due))
-                raise
-            self._dispatcher.publish_released_tasks(handoffs)
-            if number + 1 < len(self._stages):
-                self._stages[number + 1].extend(outcome for outcome in due if not outcome.has_result)
-        if was_busy:
-            return _BATCH_DELAY_S
-        stages = zip(self._stages[1:], _REPEAT_AT_S, strict=True)
-        due_at = min((stage[0].finished_at + age_s for stage, age_s in stages if stage), default=math.inf)
-        return max(due_at - now, _IDLE_DELAY_S)
+            return self._wait_for_first_dependent(time.monotonic())
+        if not self._unreported:
+            return math.inf
+        self._is_idle = False
+        due = [self._unreported.popleft() for _ in range(len(self._unreported))]
+        try:
+            self._report(due)
+        except Exception:
+            self._unreported.extendleft(reversed(due))
+            raise
+        return _BATCH_DELAY_S
 
     def _wait_for_first_dependent(self, now: float) -> float:
         """Keep recent outcomes while no task has been sent with `after=`, and return when to ask again."""
-        unreported = self._stages[0]
-        while unreported and now - unreported[0].finished_at > _REPEAT_AT_S[-1]:
+        unreported = self._unreported
+        while unreported and now - unreported[0].finished_at > _REMEMBER_S:
             unreported.popleft()
         if unreported and now - unreported[-1].finished_at < _IDLE_DELAY_S:
             self._is_idle = False
             return _IDLE_DELAY_S
         # The sweeper finds a stored result by itself.
-        return _UNSTORED_DELAY_S if now - self._unstored_at < _REPEAT_AT_S[-1] else math.inf
+        return _UNSTORED_DELAY_S if now - self._unstored_at < _REMEMBER_S else math.inf
