@@ -14,7 +14,8 @@ from typing import Any
 from celery import Celery, _state
 from celery import canvas as stock
 from celery.app import base
-from celery.app.task import Context
+from celery.app.annotations import resolve_all
+from celery.app.task import Context, Task
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
@@ -116,6 +117,24 @@ def set_original_days_of_month(cron: crontab, days: str) -> None:
 def tasks_bound_so_far(app: Any) -> list[Any]:
     """Return the tasks that the app has bound so far. The public `app.tasks` would finalize the app."""
     return list(app._tasks.values())
+
+
+def settings_copied_to_task(task: Any) -> dict[str, str]:
+    """Return the attributes that a bound task has from the app's settings, each with the name of its setting.
+
+    Celery does not record which they are. But binding adds `__bound__` to a class before it adds any of them, and a
+    class keeps its attributes in order. Those that precede it were declared, as in `@app.task(acks_late=False)`.
+    """
+    annotated = {name for values in resolve_all(task.app.annotations, type(task)) for name in values}
+    copied = {}
+    for attribute, setting in task.from_config:
+        owner = next((base for base in type(task).__mro__ if attribute in vars(base)), Task)
+        if owner is Task or attribute in annotated:
+            continue
+        names = list(vars(owner))
+        if "__bound__" in names[: names.index(attribute)]:
+            copied[attribute] = setting
+    return copied
 
 
 def task_registry(app: Any) -> Any:

@@ -230,17 +230,41 @@ def test_the_settings_that_operators_see_hold_no_password():
     assert "hunter2" not in app.conf.humanize()
 
 
-def test_tasks_bound_before_the_app_was_adopted_are_named(caplog):
+@pytest.mark.parametrize("binding", ["reading its name", "finalizing"])
+def test_tasks_bound_before_the_app_was_adopted_get_the_plans_settings(caplog, binding):
+    caplog.set_level("INFO", "celeriac")
     app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.task_annotations = {"shop.annotated": {"acks_late": False}}
 
-    @app.task(name="shop.early", shared=False)
+    class AtMostOnce(celery.Task):
+        acks_late = False
+
+    def run():
+        pass
+
+    options = {"early": {}, "declared": {"acks_late": False}, "based": {"base": AtMostOnce}, "annotated": {}}
+    tasks = {name: app.task(name=f"shop.{name}", shared=False, **options[name])(run) for name in options}
+    if binding == "finalizing":
+        app.finalize()
+    assert not any(task.acks_late for task in tasks.values())
+    adopted(app)
+    assert [name for name, task in tasks.items() if task.acks_late] == ["early"]
+    assert tasks["early"].reject_on_worker_lost
+    assert "late acknowledgement: shop.early" in caplog.text
+    assert not celery.Task.acks_late
+
+
+def test_a_task_bound_before_the_adoption_keeps_the_apps_own_setting():
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.task_acks_late = False
+
+    @app.task(shared=False)
     def early():
         pass
 
     app.finalize()
     adopted(app)
-    assert "shop.early" in caplog.text
-    assert early.policy == celeriac.Policy()
+    assert not early.acks_late
 
 
 def test_a_celeriac_task_of_an_app_without_a_plan_is_refused_when_a_worker_would_start():

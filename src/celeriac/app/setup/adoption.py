@@ -38,8 +38,7 @@ def adopt(app: Celery, plan: Plan | Path | str | None = None) -> Celery:
     """Apply a plan to an existing Celery app and return the app.
 
     The plan is read now, and takes effect when Celery loads the app's configuration. Settings of the app take
-    precedence. Routes and policies apply even if the app has already sent tasks. In a worker, call this before using
-    any task, because Celery copies settings such as `task_acks_late` to a task when it is first used.
+    precedence. The plan's routes, policies and settings also apply to tasks that the app has already used.
 
     Args:
         app: The Celery app, or a proxy for it such as `celery.current_app`.

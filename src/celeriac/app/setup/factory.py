@@ -26,6 +26,8 @@ from celeriac.backends.results import extend_result_classes
 from celeriac.compat.celery import (
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
+    settings_copied_to_task,
+    tasks_bound_so_far,
 )
 from celeriac.compat.configuration import (
     KNOWN_SETTINGS,
@@ -94,6 +96,7 @@ def install_on_existing_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
     # some without protection.
     stock_amqp = None if uses_message_security(plan) else _pop_cached_celery_amqp_instance(app)
     install_celeriac_on_app(app, plan, is_finalizing=is_finalizing)
+    _apply_plan_settings_to_bound_tasks(app, plan)
     apply_policy_to_bound_tasks(app)
     if stock_amqp is not None:
         copy_amqp_options_and_queues(stock_amqp, app.amqp)
@@ -217,7 +220,6 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
     _keep_plan_applied(app, plan)
     if app.finalized and not is_finalizing:
         apply_policies_to_all_tasks(app)
-        _warn_of_tasks_bound_before_adoption(app)
     track_configuration_handlers(app)
     if not was_configured:
         call_later_configuration_handlers(app)
@@ -246,13 +248,19 @@ def _enable_payloads(app: Celery, plan: Plan) -> None:
         load_calls_before_run()
 
 
-def _warn_of_tasks_bound_before_adoption(app: Celery) -> None:
-    """Warn about tasks that were bound before adoption, and therefore do not use `acks_late`."""
-    early_ack_tasks = [
-        name for name, task in app.tasks.items() if not task.acks_late and not name.startswith("celery.")
-    ]
-    if early_ack_tasks and app.conf.task_acks_late:
-        emit("app", "app.early_tasks", tasks=", ".join(sorted(early_ack_tasks)))
+def _apply_plan_settings_to_bound_tasks(app: Celery, plan: Plan) -> None:
+    """Replace the settings that Celery copied to tasks before the adoption, such as `acks_late`, with the plan's."""
+    in_effect = {name: value for name, value in planned_settings(plan).items() if app.conf.get(name) == value}
+    now_acked_late = []
+    for task in tasks_bound_so_far(app):
+        was_acked_late = task.acks_late
+        for attribute, setting in settings_copied_to_task(task).items():
+            if setting in in_effect:
+                setattr(type(task), attribute, in_effect[setting])
+        if task.acks_late and not was_acked_late and not task.name.startswith("celery."):
+            now_acked_late.append(task.name)
+    if now_acked_late:
+        emit("app", "app.early_tasks", tasks=", ".join(sorted(now_acked_late)))
 
 
 def _apply_plan_settings_to_app(app: Celery, plan: Plan) -> None:
