@@ -325,7 +325,7 @@ def _print_passed_check(project: Project, no_app: bool, pending: bool) -> None:
 
 def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:
     """Yield the invalid policies of pools that have their own app, which may be installed only on their hosts."""
-    from celeriac.tasks.policy import find_policy_problems
+    from celeriac.app.checks.policies import find_policy_problems
 
     pools = {pool.app: name for name, pool in project.declared_plan.pools.items() if pool.app}
     for name in pools.values():
@@ -392,6 +392,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
     from celeriac.app.checks.ineffective_setups import find_traps
     from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps
+    from celeriac.app.checks.policies import find_policy_problems
     from celeriac.app.checks.verification import find_unapplied_settings
     from celeriac.compat.sending import describe_argument_mismatch
     from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
@@ -400,7 +401,6 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.plan.brokers import scheme_of
     from celeriac.steps.journals.local_store_warning import find_checkpoints_on_one_host
     from celeriac.tasks.former_names import former_names_of, validate_former_names
-    from celeriac.tasks.policy import find_policy_problems
 
     try:
         plan = project.declared_plan

@@ -11,9 +11,14 @@ from celeriac.plan import extras
 from celeriac.plan.document import read_plan_text
 from celeriac.plan.kinds import table_fields_by_name
 from celeriac.plan.lines import find_toml_key_line_numbers
-from celeriac.plan.locations import PlanFileLocations, PythonPlanLocations, layout_for_file_name
+from celeriac.plan.locations import (
+    PlanFileLocations,
+    PythonPlanLocations,
+    TaskPolicyLocations,
+    layout_for_file_name,
+)
 from celeriac.plan.model import Plan
-from celeriac.plan.report import PlanLocations, PlanPath, ProblemReport, raise_errors
+from celeriac.plan.report import LocatedProblem, PlanLocations, PlanPath, ProblemReport, raise_errors
 from celeriac.plan.rules import (
     addresses,
     batches,
@@ -32,6 +37,7 @@ from celeriac.plan.rules import (
 )
 from celeriac.plan.shape import PlanValueConverter
 from celeriac.plan.tables.schedules import Schedule
+from celeriac.plan.tables.tasks import Policy
 
 
 def check(
@@ -62,6 +68,14 @@ def check(
         extras.report_missing_extras(typed, report)
         platforms.warn_of_stores_on_erased_disk(typed, report)
     return report.problems()
+
+
+def check_policies(plan: Plan, policies: Mapping[str, Policy]) -> list[LocatedProblem]:
+    """Return the problems of a valid plan if these policies, which tasks declare in code, were its entries."""
+    report = ProblemReport(TaskPolicyLocations(locations_in_plan(plan)))
+    typed = PlanValueConverter(report, typed=True).convert_plan({"tasks": dict(policies)})
+    run_validation_rules(replace(plan, tasks={**plan.tasks, **typed["tasks"]}), report)
+    return report.located_problems()
 
 
 def check_schedule_arguments(plan: Plan, refused: Mapping[str, str]) -> list[PlanError]:

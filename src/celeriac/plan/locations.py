@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac.compat.python import cached_property
-from celeriac.plan.report import PlanPath
+from celeriac.plan.report import PlanLocations, PlanPath
 
 #: The keys that belong in the `[celeriac]` table of `celeriac.toml`.
 CELERIAC_TABLE_KEYS = (
@@ -160,6 +160,21 @@ class PythonPlanLocations:
 
     def format_location(self, path: PlanPath) -> str:
         return "".join([self._owner, *_key_path_as_python_accessors(path)])
+
+    def line_number_for_sorting(self, path: PlanPath) -> int:
+        return 0
+
+
+class TaskPolicyLocations:
+    """Locations in the policies that tasks declare in code. Any other path is located in the plan."""
+
+    def __init__(self, in_plan: PlanLocations) -> None:
+        self._in_plan = in_plan
+
+    def format_location(self, path: PlanPath) -> str:
+        if len(path) < 2 or path[0] != "tasks":
+            return self._in_plan.format_location(path)
+        return "".join([f"the policy of {path[1]}, Policy", *_key_path_as_python_accessors(path[2:])])
 
     def line_number_for_sorting(self, path: PlanPath) -> int:
         return 0

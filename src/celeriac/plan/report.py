@@ -6,7 +6,7 @@ import difflib
 from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from celeriac.errors import PlanError, Severity
 from celeriac.units import truncate
@@ -34,6 +34,14 @@ class PlanLocations(Protocol):
         """Return the line number to sort by, or 0 if the plan has no file."""
 
 
+class LocatedProblem(NamedTuple):
+    """A problem, and the value that has it."""
+
+    path: PlanPath
+    problem: PlanError
+    has_wrong_type: bool
+
+
 class ProblemReport:
     """Collects problems, and suppresses those that follow from an earlier error."""
 
@@ -44,6 +52,8 @@ class ProblemReport:
         self._paths_with_errors: set[PlanPath] = set()
         self._omitted: Counter[Severity] = Counter()
         self._comparisons = 0
+        self._paths: dict[PlanError, PlanPath] = {}
+        self._paths_with_wrong_types: set[PlanPath] = set()
 
     def add(
         self,
@@ -78,6 +88,7 @@ class ProblemReport:
         )
         if ending:
             problem.ending_with(ending)
+        self._paths[problem] = path
         self._store_problem(self.places.line_number_for_sorting(path), problem)
 
     def suggest(self, name: str, known: Collection[str], otherwise: str) -> str:
@@ -115,6 +126,7 @@ class ProblemReport:
 
     def add_type_error(self, path: PlanPath, found: str, expected: str, fix: str | None = None) -> None:
         """Record a type error. `found` and `expected` are descriptions for the message."""
+        self._paths_with_wrong_types.add(path)
         subject = next((part for part in reversed(path) if isinstance(part, str)), "the plan")
         self.add(
             path,
@@ -140,6 +152,13 @@ class ProblemReport:
         return ordered + [
             _omitted_problems_error(count, severity, self.places.format_location(()))
             for severity, count in self._omitted.items()
+        ]
+
+    def located_problems(self) -> list[LocatedProblem]:
+        """Return the problems that were added to this report, each with its path."""
+        return [
+            LocatedProblem(path, problem, path in self._paths_with_wrong_types)
+            for problem, path in self._paths.items()
         ]
 
     def _has_reached_max_problems(self, severity: Severity) -> bool:

@@ -33,7 +33,7 @@ _TABLE_EXAMPLES = {
     "results": "{ ignore = true }",
     "autoscale": "{ min = 1, max = 4 }",
 }
-_PLACEHOLDERS = {"text": "", "list": (), "number": 1}
+_PLACEHOLDERS = {"text": "", "list": (), "number": 1, "duration": timedelta()}
 
 
 class PlanValueConverter:

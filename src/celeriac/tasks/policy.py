@@ -7,16 +7,19 @@ merged with each other.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
 
 from celeriac.compat.celery import clear_cached_send_options, tasks_bound_so_far
-from celeriac.errors import AppError, CeleriacError, PlanError, SecurityError
+from celeriac.errors import AppError, SecurityError
 from celeriac.flow.identity import require_key_argument
 from celeriac.flow.throttling.costs import validate_costs
 from celeriac.flow.waits.waiting import TELL_TASK, register_emit_event_task
 from celeriac.plan import Plan, Policy, TaskResults, policy_for
+from celeriac.plan.check import check_policies
 from celeriac.plan.rules.flow import find_ordering_problem
 from celeriac.runtime import find_runtime, plan_with_app_policies
 from celeriac.security import message_guard_of
@@ -120,27 +123,34 @@ def apply_policies_to_all_tasks(app: Any) -> None:
             task.Request = REQUEST
         if task.Strategy == CELERY_STRATEGY:
             task.Strategy = STRATEGY
-        _apply_policy(app, task)
+        apply_policy(app, task)
         wrap_task_run(task)
         wrap_apply_async(type(task))
     validate_former_names(app)
 
 
-def find_policy_problems(app: Any) -> list[PlanError]:
-    """Return an error for each task whose policy would keep a worker from starting."""
-    problems = []
-    for task in app.tasks.values():
-        try:
-            _apply_policy(app, task)
-        except CeleriacError as error:
-            at = error.at or f"the policy of {task.name}"
-            problems.append(PlanError(error.code, error.message, at=at, known=error.known, fix=error.fix))
-    # An entry with a glob has the same problem for each of its tasks.
-    return list({problem.message: problem for problem in problems}.values())
-
-
-def _apply_policy(app: Any, task: Any) -> None:
+def apply_policy(app: Any, task: Any) -> None:
+    """Apply the policy to one registered task. Raises `CeleriacError` if a worker cannot start with it."""
     declared = getattr(task, "policy", None)
+    with reporting_wrong_types(task.name, declared):
+        _apply_policy(app, task, declared)
+
+
+@contextmanager
+def reporting_wrong_types(name: str, declared: Policy | None) -> Iterator[None]:
+    """Raise `PlanError` instead of the block's own error, if the policy in code has a value of the wrong type."""
+    try:
+        yield
+    except (AttributeError, TypeError) as error:
+        if declared is None:
+            raise
+        for found in check_policies(Plan(), {name: declared}):
+            if found.has_wrong_type:
+                raise found.problem from error
+        raise
+
+
+def _apply_policy(app: Any, task: Any, declared: Policy | None) -> None:
     policy = effective_policy(app, task.name, declared)
     if policy != declared:
         copy_policy_to_task_attributes(task, policy)
@@ -165,10 +175,16 @@ def apply_policy_to_bound_tasks(app: Any) -> None:
     """Apply the policies to tasks that were bound before the app was adopted, and wrap their `apply_async`."""
     for task in tasks_bound_so_far(app):
         wrap_apply_async(type(task))
-        policy = effective_policy(app, task.name, getattr(task, "policy", None))
+        _copy_effective_policy(app, task)
+        clear_cached_send_options(task)
+
+
+def _copy_effective_policy(app: Any, task: Any) -> None:
+    declared = getattr(task, "policy", None)
+    with reporting_wrong_types(task.name, declared):
+        policy = effective_policy(app, task.name, declared)
         if policy != Policy():
             copy_policy_to_task_attributes(task, policy)
-            clear_cached_send_options(task)
 
 
 def apply_policy_to_new_tasks(app: Any) -> None:
@@ -182,9 +198,7 @@ class _PolicyAnnotation:
 
     def annotate(self, task: Any) -> None:
         if wrap_apply_async(task) and task.name:
-            policy = effective_policy(task.app, task.name, getattr(task, "policy", None))
-            if policy != Policy():
-                copy_policy_to_task_attributes(task, policy)
+            _copy_effective_policy(task.app, task)
 
     def annotate_any(self) -> None:
         """Leave the attributes of all tasks to the app's own annotations."""

@@ -16,7 +16,13 @@ from celeriac.steps.runs.run import forgiven_retries
 from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
-from celeriac.tasks.policy import REQUEST, STRATEGY, copy_policy_to_task_attributes, effective_policy
+from celeriac.tasks.policy import (
+    REQUEST,
+    STRATEGY,
+    copy_policy_to_task_attributes,
+    effective_policy,
+    reporting_wrong_types,
+)
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.script_names import warn_of_script_name
 from celeriac.tasks.sending import is_plain_call, send_with_policy
@@ -46,7 +52,8 @@ class Task(celery.Task):
         """Apply the policy when Celery binds the task to its app."""
         super().on_bound(app)  # type: ignore[no-untyped-call]
         if cls.name:
-            copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
+            with reporting_wrong_types(cls.name, cls.policy):
+                copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
 
     def retry(
         self,

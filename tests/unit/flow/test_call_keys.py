@@ -10,6 +10,7 @@ import celery
 import pytest
 
 from celeriac import Batch, Policy, Unique
+from celeriac.app.checks.policies import find_policy_problems
 from celeriac.control.actions.rescheduling import reschedule
 from celeriac.control.letters import DeadLetterService
 from celeriac.deadletters import CallEdit
@@ -18,7 +19,6 @@ from celeriac.flow.identity import deduplication_key
 from celeriac.message import TaskMessage
 from celeriac.message.received import received_message
 from celeriac.records import LetterFilter
-from celeriac.tasks.policy import find_policy_problems
 from support.messages import take_all
 
 BY_ACCOUNT = Policy(key="account", unique=Unique())

@@ -13,6 +13,7 @@ from celery import Celery, bootsteps
 from celery.utils.functional import maybe_list
 
 from celeriac.app.checks.ineffective_setups import warn_of_traps
+from celeriac.app.checks.policies import warn_of_policy_problems
 from celeriac.app.setup.connection_settings import planned_transport_options
 from celeriac.app.setup.settings import own_schedule_names, planned_settings
 from celeriac.compat.configuration import is_set
@@ -91,6 +92,7 @@ class VerificationStep(bootsteps.Step):
     def __init__(self, worker: Any, **_: Any) -> None:
         require_plan_in_effect(worker.app)
         warn_of_traps(worker.app)
+        warn_of_policy_problems(worker.app)
 
 
 def find_overridden_settings(app: Celery) -> list[PlanError]:

@@ -1,0 +1,141 @@
+"""A policy in code passes through the plan's validation."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import celery
+import pytest
+
+from celeriac import Batch, Debounce, Policy, Queue, Retry, Unique
+from celeriac.app.checks.policies import find_policy_problems, warn_of_policy_problems
+from celeriac.errors import PlanError
+
+SECOND = timedelta(seconds=1)
+QUEUES = {"default": Queue()}
+
+
+def greet(customer=None):
+    return "ran"
+
+
+def problems_of(shop):
+    return [(problem.severity, problem.code) for problem in find_policy_problems(shop.app)]
+
+
+@pytest.mark.parametrize(
+    ("policy", "code"),
+    [
+        (Policy(queue="defualt"), "PLAN-023"),
+        (Policy(concurrency=0), "PLAN-015"),
+        (Policy(concurrency="many"), "PLAN-011"),
+        (Policy(unique=True), "PLAN-011"),
+        (Policy(debounce=Debounce(quiet=5)), "PLAN-011"),
+        (Policy(batch={"size": 10}), "PLAN-011"),
+        (Policy(debounce=Debounce(quiet=9 * SECOND), expires=SECOND), "PLAN-236"),
+        (Policy(batch=Batch(size=9, wait=9 * SECOND), expires=SECOND), "PLAN-241"),
+    ],
+)
+def test_a_mistake_that_prevents_every_run_is_an_error(make_shop, policy, code):
+    shop = make_shop(queues=QUEUES)
+    shop.task(greet, policy=policy)
+    assert problems_of(shop) == [("error", code)]
+    assert find_policy_problems(shop.app)[0].at.startswith("the policy of greet")
+
+
+@pytest.mark.parametrize(
+    ("policy", "code"),
+    [
+        (Policy(priority=10), "PLAN-015"),
+        (Policy(concurrency=2_000_000), "PLAN-015"),
+        (Policy(dead_letter=1), "PLAN-011"),
+        (Policy(retry=Retry(backoff=9 * SECOND, cap=SECOND)), "PLAN-038"),
+        (Policy(unique=Unique(on_conflict="replace")), "PLAN-232"),
+        (Policy(key_position=0), "PLAN-214"),
+    ],
+)
+def test_a_mistake_with_which_calls_run_is_a_warning(make_shop, policy, code):
+    shop = make_shop(queues=QUEUES)
+    task = shop.task(greet, policy=policy)
+    assert problems_of(shop) == [("warning", code)]
+    result = task.delay()
+    shop.work(result.ready)
+    assert result.get() == "ran"
+
+
+@pytest.mark.parametrize(
+    "settings", [{"task_create_missing_queues": True}, {"task_routes": {"greet": {"queue": "default"}}}]
+)
+def test_an_undeclared_queue_is_a_warning_if_calls_can_be_sent(make_shop, settings):
+    shop = make_shop(queues=QUEUES)
+    shop.app.conf.update(settings)
+    del shop.app.amqp
+    shop.task(greet, policy=Policy(queue="elsewhere"))
+    assert problems_of(shop) == [("warning", "PLAN-023")]
+    assert "elsewhere" not in shop.app.amqp.queues
+
+
+@pytest.mark.parametrize("options", [{}, {"base": celery.Task}])
+@pytest.mark.parametrize(
+    "policy",
+    [Policy(retry={"limit": 3}), Policy(time_limit=60), Policy(retry=Retry(on=(OSError,))), {"rate": "1/s"}],
+)
+def test_a_type_that_cannot_be_applied_gets_a_coded_error(make_shop, policy, options):
+    shop = make_shop()
+    try:
+        shop.task(greet, policy=policy, **options)
+        [problem] = find_policy_problems(shop.app)
+    except PlanError as error:
+        problem = error
+    assert (problem.severity, problem.code) == ("error", "PLAN-011")
+    assert problem.at.startswith("the policy of greet")
+
+
+def test_code_and_plan_are_checked_together(make_shop):
+    shop = make_shop(tasks={"greet": Policy(debounce=Debounce(quiet=SECOND))})
+    shop.task(greet, policy=Policy(unique=Unique()))
+    assert problems_of(shop) == [("warning", "PLAN-230")]
+
+
+def test_a_value_that_the_plan_overrides_or_already_warns_about_is_not_reported(make_shop):
+    shop = make_shop(tasks={"greet": Policy(queue="default", key="customer")}, queues=QUEUES)
+    shop.task(greet, policy=Policy(queue="defualt", priority=3))
+    assert problems_of(shop) == []
+
+
+def test_a_worker_only_logs_a_mistake(make_shop, caplog):
+    shop = make_shop()
+    shop.task(greet, policy=Policy(concurrency=0))
+    warn_of_policy_problems(shop.app)
+    assert "concurrency is 0" in caplog.text
+
+
+def variadic(*args, **kwargs):
+    return args[0]
+
+
+def second(month, customer):
+    return customer
+
+
+def through_helper(*args, **kwargs):
+    return call(second, *args, **kwargs)
+
+
+def call(function, *args, **kwargs):
+    return function(*args, **kwargs)
+
+
+through_helper.__wrapped__ = second
+
+
+@pytest.mark.parametrize(("function", "position"), [(variadic, 0), (through_helper, 1)])
+def test_an_unknown_position_gets_the_line_that_settles_it(make_shop, function, position):
+    shop = make_shop()
+    shop.task(function, policy=Policy(key="customer", concurrency=1))
+    shop.task(function, name="stated", policy=Policy(key="customer", key_position=position, concurrency=1))
+    shop.task(second, policy=Policy(key="customer", concurrency=1))
+    [problem] = find_policy_problems(shop.app)
+    assert (problem.severity, problem.code) == ("warning", "PLAN-394")
+    assert function.__name__ in problem.message
+    assert problem.fix.endswith(f"key_position = {position}")
