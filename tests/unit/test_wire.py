@@ -11,6 +11,7 @@ import pytest
 
 import celeriac
 from celeriac.message import wire
+from celeriac.message.attempt import crash_count
 
 
 @pytest.mark.parametrize(
@@ -27,7 +28,7 @@ from celeriac.message import wire
     ],
 )
 def test_deaths_count_for_the_run_that_went_back_to_wait(headers, deaths):
-    assert wire.crash_count_from_headers(headers) == deaths
+    assert crash_count(headers) == deaths
 
 
 HEADERS = {

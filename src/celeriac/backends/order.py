@@ -26,6 +26,7 @@ from celery import states
 from celery.app.task import Context
 
 from celeriac.message import wire
+from celeriac.message.attempt import Attempt, has_own_counters, retries_made, was_suspended
 from celeriac.message.received import received_headers, received_message
 
 # Caps counts from message headers, which are untrusted.
@@ -75,12 +76,12 @@ def attempt_of_request(task_id: str, request: Any) -> TaskAttempt:
         return NO_ATTEMPT
     message = received_message(request)
     line = message.call or _lineage_without_name(task_id, request, message.revision)
-    if message.suspensions:
-        line = f"{line}+{message.suspensions}"
+    if was_suspended(message.headers):
+        line = f"{line}+{Attempt.of(message).suspensions}"
     return TaskAttempt(
         line=line,
         generation=_clamp_count(message.generation),
-        retries=_clamp_count(wire.retries_made(message.headers, _field_of(request, "retries"))),
+        retries=_clamp_count(retries_made(message.headers, _field_of(request, "retries"))),
         deliveries=_clamp_count(_delivery_of(request).get("deliveries")),
     )
 
@@ -91,17 +92,17 @@ def stored_attempt(task_id: str, request: Any) -> TaskAttempt:
     name = wire.call_name(headers)
     is_own_context = type(request) is Context and request.id == task_id
     if is_own_context and not (
-        request.retries or wire.has_attempt_counters(headers) or _delivery_of(request).get("deliveries")
+        request.retries or has_own_counters(headers) or _delivery_of(request).get("deliveries")
     ):
         return TaskAttempt(name or _lineage_without_name(task_id, request, None), 0, 0, 0)
     attempt = attempt_of_request(task_id, request)
     if name is None or attempt is NO_ATTEMPT:
         return attempt
-    message = received_message(request)
+    received = Attempt.of(received_message(request))
     return TaskAttempt(
         name,
         _pair(attempt.generation, attempt.retries),
-        _pair(message.suspensions, message.deferrals),
+        _pair(received.suspensions, received.deferrals),
         attempt.deliveries,
     )
 

@@ -35,6 +35,7 @@ from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import was_deferred
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
 from celeriac.system.clock import Clock
@@ -199,7 +200,7 @@ class FlowControl:
             del names[ordered.name]
         self._releaser.cancel_reservations(message, list(names))
         for limit in limits:
-            if limit.kind in RATE_KINDS and message.deferrals:
+            if limit.kind in RATE_KINDS and was_deferred(message.headers):
                 with suppress(CeleriacError):  # The ledger drops a task that does not return.
                     SharedLedger(self.store, limit.name, {}).withdraw(message.id)
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")

@@ -44,6 +44,7 @@ from celeriac.flow.waits.dependencies import (
     parse_dependency_header_item,
 )
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import was_suspended
 from celeriac.plan import Breaker, Policy
 from celeriac.system.pool_process import SLOT
 
@@ -123,7 +124,7 @@ class TaskRunLimitEnforcer:
         run = _RunAttempt(policy, message, expires_in, costs, unused=message.reserved)
         # A task that was suspended has started. If that ended its claim, a newer call does not replace it.
         is_unique = message.identity is not None and not (
-            message.resume and message.resume.suspensions and duplicate_rule_from_policy(policy).ends_at_start
+            was_suspended(message.headers) and duplicate_rule_from_policy(policy).ends_at_start
         )
         refusal: NotNow | None = None
         try:

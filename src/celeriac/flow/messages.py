@@ -7,6 +7,7 @@ from uuid import uuid4
 from celeriac.coordination.permits import make_second_ticket_for_task, task_id_of_ticket
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import is_retry, needs_call_name
 from celeriac.message.codec import decode_record, encode_record
 
 
@@ -35,7 +36,7 @@ def has_foreign_ticket(message: TaskMessage) -> bool:
     if message.ticket is None or message.ticket == ticket_of(message):
         return False
     # Release e689fc88 copies the headers of the first call to its batch.
-    return not (message.ticket in (message.calls or ()) and (message.retries or message.blocked))
+    return not (message.ticket in (message.calls or ()) and (is_retry(message.headers) or message.blocked))
 
 
 def with_deduplication_key(message: TaskMessage, *, is_key_unused: bool = False) -> TaskMessage:
@@ -50,7 +51,7 @@ def with_deduplication_key(message: TaskMessage, *, is_key_unused: bool = False)
     if not message.is_hand_off:
         prefix = wire.PARKED_ONCE if is_key_unused and message.once else wire.HELD_ONCE
         message.once = prefix + (message.once or uuid4().hex)
-    if wire.needs_call_name(message.headers):
+    if needs_call_name(message.headers):
         message.call = wire.derived_name(message.once, message.name)
     return message
 

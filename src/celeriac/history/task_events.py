@@ -26,6 +26,7 @@ from celeriac.errors import MessageTooBig
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.history.calls import encode_call
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import counted_retries
 from celeriac.message.canvas import upcoming_canvas_tasks
 from celeriac.message.description import describe
 from celeriac.message.received import received_headers
@@ -191,7 +192,7 @@ class TaskEventDispatcher(EventDispatcher):
                         "type": "celeriac-draining",
                         "uuid": request.id,
                         "timestamp": request.time_start,
-                        "retries": headers.get("retries") or 0,
+                        "retries": counted_retries(headers),
                         "generation": wire.replay_count_from_headers(headers),
                         "draining": True,
                     }
@@ -275,7 +276,7 @@ class TaskEventDispatcher(EventDispatcher):
         details = {
             "name": request.name,
             "queue": _queue_of_request(request),
-            "retries": headers.get("retries") or 0,
+            "retries": counted_retries(headers),
         }
         if generation := message.generation:
             details["generation"] = generation

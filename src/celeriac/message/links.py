@@ -11,6 +11,7 @@ from typing import Any
 from uuid import UUID
 
 from celeriac.message import wire
+from celeriac.message.attempt import retries_made
 from celeriac.message.received import received_message
 
 
@@ -23,7 +24,7 @@ def with_stable_ids(links: Any, request: Any, role: str) -> Any:
     message = received_message(request)
     if message.call is None:
         return links
-    retries = wire.retries_made(message.headers, request.retries)
+    retries = retries_made(message.headers, request.retries)
     try:
         return _with_ids(links, (request.id, message.call, message.generation, retries, role))
     except (AttributeError, LookupError, TypeError):

@@ -13,6 +13,7 @@ from uuid import uuid4
 
 from celeriac.compat.celery import HEADERS_FIELD, STANDARD_FIELDS
 from celeriac.message import wire
+from celeriac.message.attempt import needs_call_name, retries_made
 from celeriac.message.task import TaskMessage
 
 #: The header that Celery uses as `request.headers`, in place of all others.
@@ -34,7 +35,7 @@ def keep_received_headers(fields: dict[str, Any], headers: Mapping[str, Any]) ->
     fields.pop(wire.CALL, None)
     if retries := headers.get("retries"):
         # The task can change `request.retries`.
-        kept[wire.RETRIED] = wire.retries_made(kept, retries)
+        kept[wire.RETRIED] = retries_made(kept, retries)
     if isinstance(nested := fields.get(NESTED), dict):
         # The application gets a copy, because its changes must not reach the message.
         fields[NESTED] = {name: value for name, value in nested.items() if name not in _HIDDEN_IN_NESTED}
@@ -48,7 +49,7 @@ def name_running_call(request: Any) -> str | None:
     kept = vars(request).get(HEADERS_FIELD)
     delivery = request.delivery_info or {}
     is_first_delivery = kept is not None and not delivery.get("redelivered")
-    if is_first_delivery and wire.needs_call_name(running_message("", request).headers):
+    if is_first_delivery and needs_call_name(running_message("", request).headers):
         vars(request)[HEADERS_FIELD][wire.CALL] = uuid4().hex
     return wire.call_name(received_headers(request))
 

@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
-from celeriac.message import stubs, wire
+from celeriac.message import attempt, stubs, wire
 
 T = TypeVar("T")
 #: How far a call that may be merged has come. It stays "new" if its sender cannot use the coordination store.
@@ -169,13 +169,8 @@ class TaskMessage(msgspec.Struct):
 
     @property
     def retries(self) -> int:
-        """How often the task has been retried."""
-        return self.headers.get("retries") or 0
-
-    @property
-    def retries_made(self) -> int:
-        """The number of retries, including those that the task has removed from its count."""
-        return wire.retries_made(self.headers, self.retries)
+        """Celery's retry count, which the task can change."""
+        return attempt.counted_retries(self.headers)
 
     @property
     def generation(self) -> int:
@@ -189,11 +184,11 @@ class TaskMessage(msgspec.Struct):
     @property
     def crashes(self) -> int:
         """How many workers this attempt crashed before it was deferred, which published it as a new message."""
-        return wire.crash_count_from_headers(self.headers)
+        return attempt.crash_count(self.headers)
 
     @crashes.setter
     def crashes(self, count: int) -> None:
-        self.headers[wire.DEATHS] = [self.generation, self.retries, count]
+        attempt.set_crash_count(self.headers, count)
 
     def forget_crashes(self) -> None:
         """Make the message count as a first delivery."""
@@ -244,7 +239,7 @@ class TaskMessage(msgspec.Struct):
     def fails_as_unmet(self) -> bool:
         """Whether a worker fails the task because of its dependency. A replay runs it anyway."""
         # A worker of 0.3 marks a parent whose child has failed.
-        return self.unmet is not None and not (self.generation or self.children)
+        return self.unmet is not None and not (attempt.is_replay(self.headers) or self.children)
 
     def _read_tuple(self, name: str, kind: type[T]) -> T | None:
         try:
@@ -270,7 +265,7 @@ class TaskMessage(msgspec.Struct):
     @property
     def is_repeat(self) -> bool:
         """Whether this is a retry, a deferral or a replay of a task that was accepted earlier."""
-        return bool(self.retries) or wire.HELD in self.headers or wire.GENERATION in self.headers
+        return attempt.is_repeat(self.headers)
 
     @property
     def is_hand_off(self) -> bool:

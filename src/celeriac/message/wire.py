@@ -58,7 +58,7 @@ SCHEDULE = "celeriac-schedule"
 SLOT = "celeriac-slot"
 #: On a deferred task: the number of times that it has been deferred.
 HELD = "celeriac-held"
-#: On a deferred task that has crashed workers: its generation, its retry count and the number of crashes.
+#: On a deferred task that has crashed workers: its generation, its retries and the number of crashes.
 DEATHS = "x-celeriac-deaths"
 #: On the same: the id of the run that deferred it. This message can arrive before that run has removed its id.
 DEFERRED_RUN = "x-celeriac-run"
@@ -134,10 +134,6 @@ NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
 )
 #: A replay copies the headers of its dead letter, except for these.
 NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, RESERVED, RETRIED})
-#: A message with one of these has its call's name, or follows a message that had none.
-_NAMED_OR_LATER = frozenset({CALL, HELD, GENERATION, MOVES, DEATH, DEATHS})
-#: A send with a value in one of these is a retry, a deferral or a merged call, and not a new task.
-NOT_NEW = ("retries", HELD, MERGED_INTO)
 #: These differ between two sends of one task, but not between two deliveries of one message.
 PER_SEND = (GENERATION, HELD, SENT)
 #: The coordination store records the send of a message with one of these.
@@ -167,9 +163,7 @@ class Queried:
 has_limit_key: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", KEY)
 has_caller: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", CALLER)
 is_dead_letter: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", DEATH)
-is_deferred: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", HELD)
-is_replay: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", GENERATION)
-is_resumed: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", RESUME)
+names_journal: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", RESUME)
 is_revoked: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", REVOKED)
 batch_calls: Callable[[Mapping[str, Any]], list[str] | None] = methodcaller("get", CALLS)
 has_sender_clock: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", CLOCK)
@@ -206,20 +200,6 @@ _TAG_MAX_CHARS = 100
 _CALL_NAME_MAX_CHARS = 100
 
 
-def needs_call_name(headers: Mapping[str, Any]) -> bool:
-    """Return whether a message is the first one of its call, and has no name yet.
-
-    A later message without a name has passed through an older worker. Naming it would separate it from its copies.
-    """
-    return "task" in headers and headers.keys().isdisjoint(_NAMED_OR_LATER) and not headers.get("retries")
-
-
-def name_call(headers: dict[str, Any], name: str) -> None:
-    """Name the call of a message that needs a name. Every copy and delivery of the message must get the same one."""
-    if needs_call_name(headers):
-        headers[CALL] = name
-
-
 def call_name(headers: Mapping[str, Any]) -> str | None:
     """Return the name of a message's call, or None if it is missing or invalid."""
     name = headers.get(CALL)
@@ -231,12 +211,6 @@ def call_name(headers: Mapping[str, Any]) -> str | None:
 def derived_name(*parts: object) -> str:
     """Return a UUID of version 5 that is the same for the same parts."""
     return uuid5(_LETTER_ID_NAMESPACE, ascii(parts)).hex
-
-
-def retries_made(headers: Mapping[str, Any], counted: object) -> int:
-    """Return how often a call has been retried since its last replay. Unlike Celery's `counted`, this never falls."""
-    counts = (0, counted, headers.get(RETRIED))
-    return max(count for count in counts if isinstance(count, int))
 
 
 def lacks_flow_control(headers: Mapping[str, Any]) -> bool:
@@ -254,27 +228,6 @@ def replay_count_from_headers(headers: Mapping[str, Any]) -> int:
     """Return how often a message has been replayed, or 0 if the header is missing or invalid."""
     generation = headers.get(GENERATION, 0)
     return generation if isinstance(generation, int) and generation > 0 else 0
-
-
-def has_crash_count(headers: Mapping[str, Any]) -> bool:
-    """Return whether this attempt had been delivered more than once before it was deferred."""
-    value = headers.get(DEATHS)
-    return type(value) is list and value[:2] == [
-        replay_count_from_headers(headers),
-        headers.get("retries") or 0,
-    ]
-
-
-def crash_count_from_headers(headers: Mapping[str, Any]) -> int:
-    """Return how many workers this attempt crashed before it was deferred, which published it as a new message."""
-    match headers.get(DEATHS):
-        case [generation, retries, int(deaths)] if (
-            generation == replay_count_from_headers(headers)
-            and retries == (headers.get("retries") or 0)
-            and deaths > 0
-        ):
-            return deaths
-    return 0
 
 
 class Resume(NamedTuple):
@@ -348,17 +301,6 @@ def stored_key(key: str) -> str:
 def key_lifetime_s(key: str | None, keep_s: int) -> int:
     """Return how long Redis and PostgreSQL keep a new idempotency key."""
     return min(keep_s, IN_FLIGHT_S) if key and key.startswith(HELD_ONCE) else keep_s
-
-
-def has_attempt_counters(headers: Mapping[str, Any]) -> bool:
-    """Return whether a message has a generation, a revision, checkpoints, deferrals or uncounted retries."""
-    return (
-        GENERATION in headers
-        or EDITION in headers
-        or RESUME in headers
-        or HELD in headers
-        or RETRIED in headers
-    )
 
 
 def letter_id(task_id: str, generation: int) -> str:

@@ -17,6 +17,7 @@ from uuid import UUID
 from celery import Celery, signals, states
 
 from celeriac.errors import AppError, redacted
+from celeriac.message.attempt import counted_retries
 from celeriac.origin import install_command
 from celeriac.plan import Plan, Tracing
 
@@ -92,7 +93,7 @@ class Tracer:
                 "messaging.destination.name": str(routing_key or ""),
                 "messaging.message.id": str(headers.get("id")),
                 "celery.task": str(sender),
-                "celery.attempt": (headers.get("retries") or 0) + 1,
+                "celery.attempt": counted_retries(headers) + 1,
             },
         )
         # Do not make the span current. No signal reports a failed send, so it would remain current indefinitely.
@@ -187,7 +188,7 @@ class Tracer:
 
 
 def _task_id_and_retry_count(headers: dict[str, Any]) -> tuple[str, int]:
-    return str(headers.get("id")), headers.get("retries") or 0
+    return str(headers.get("id")), counted_retries(headers)
 
 
 def _format_traceback(error: BaseException) -> str:

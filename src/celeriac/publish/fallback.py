@@ -14,6 +14,7 @@ from celeriac.compat.sending import follows_from_a_task
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import is_retry
 from celeriac.publish.batching import body_bytes
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
@@ -297,7 +298,9 @@ def is_new_task_message(message: TaskMessage) -> bool:
     Retries and callbacks are excluded. The task that sends them stays unacknowledged at the broker until they are
     published, which is safer.
     """
-    return message.is_task and not (message.retries or message.is_dead_letter or follows_from_a_task())
+    return message.is_task and not (
+        is_retry(message.headers) or message.is_dead_letter or follows_from_a_task()
+    )
 
 
 def _format_task_names_and_ids(messages: Sequence[TaskMessage]) -> str:

@@ -15,6 +15,7 @@ from celery.utils.functional import maybe_list
 
 from celeriac.compat.celery import current_task
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import needs_call_name
 from celeriac.message.received import received_message
 from celeriac.system.running_tasks import RUNNING
 
@@ -32,7 +33,7 @@ def name_call(message: TaskMessage, *, may_be_stored_twice: bool) -> None:
     # An exchange can copy a message to several queues, and each copy is then a call of its own.
     needs_own_name = wire.has_limit_key(headers) or (may_be_stored_twice and not message.exchange)
     is_broadcast = message.exchange and not message.declare
-    if not (has_origin or needs_own_name) or is_broadcast or not wire.needs_call_name(headers):
+    if not (has_origin or needs_own_name) or is_broadcast or not needs_call_name(headers):
         return
     if has_origin and (origin := message.replaces or message.once or _predecessor_of(message)):
         message.call = wire.derived_name(origin, message.name)

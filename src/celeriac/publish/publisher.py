@@ -24,6 +24,7 @@ from kombu.messaging import Producer
 from celeriac.compat.kombu import PublishRelay, is_wrapped
 from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import is_retry
 from celeriac.message.codec import ForwardedBody
 from celeriac.message.keys import IdempotencyKey, note_published
 from celeriac.payloads import payload_store_of
@@ -573,7 +574,7 @@ class Publisher(ValidatingProducer):
 
     def _all_queues_block_when_full(self, messages: Sequence[TaskMessage]) -> bool:
         # A retry continues accepted work, so it waits for room instead of being rejected.
-        return all(message.queue in self._blocking or message.retries for message in messages)
+        return all(message.queue in self._blocking or is_retry(message.headers) for message in messages)
 
     def _should_stop_retrying(
         self, tries: int, started_at: float, give_up_at: float, policy: dict[str, Any]

@@ -27,7 +27,8 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import Suspension
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage
-from celeriac.message.received import received_message
+from celeriac.message.attempt import is_replay, is_retry, was_deferred
+from celeriac.message.received import received_headers, running_message
 from celeriac.steps.journals.claiming import find_journal
 from celeriac.steps.journals.documents import START, JournalStore, Ranges
 from celeriac.steps.runs.interruptions import Cancellation, Interruption
@@ -192,7 +193,12 @@ class StreamWriter:
             self._follows_gap = serial is not None and serial < output.inherited[-1][1]
         self._run_number = 0 if self._has_unused_positions(last) else 1 + secrets.randbelow(2**31)
         self._base, self._follows_replay = position, last is not None and last.is_replayed
-        if self._attempt.generation and self._has_result and self._is_open and not run.has_ended:
+        if (
+            is_replay(received_headers(run.request))
+            and self._has_result
+            and self._is_open
+            and not run.has_ended
+        ):
             # Readers would take the failure that is being replayed for the end of this run.
             with suppress(Exception):
                 run.task.backend.store_result(run.request.id, None, states.STARTED, request=run.request)
@@ -222,10 +228,11 @@ class StreamWriter:
         """Return whether this is the call's first run, or the one that follows the failure of that run."""
         request, attempt = self._run.request, self._attempt
         is_redelivered = attempt.deliveries or (request.delivery_info or {}).get("redelivered")
-        if attempt.retries or is_redelivered or received_message(request).deferrals:
+        headers = running_message("", request).headers
+        if is_redelivered or is_retry(headers) or was_deferred(headers):
             return False
         if last is None:
-            return not attempt.generation
+            return not is_replay(headers)
         return attempt.generation == 1 and (last.outcome is not None or last.is_replayed) and not last.run
 
     def _next_entry(self, **fields: Any) -> Entry:
@@ -320,7 +327,7 @@ def end_stream(context: FlowContext, message: TaskMessage, request: object, endi
             attempt = attempt_of_request(message.id, request)._replace(retries=2**32)
             streams.append(key, _new_author(attempt), 1, msgspec.msgpack.encode(entry), ttl_s, True)
 
-    if message.generation or not has_result:
+    if is_replay(message.headers) or not has_result:
         with suppress(CeleriacError):
             if are_streams_used(context, max_age_s=1.0):
                 context.late_requests.add(append_ending)

@@ -15,6 +15,7 @@ from celeriac.events import emit
 from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, TaskSuspended, deferral_reason
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import Attempt, has_crash_count, is_replay, was_suspended
 from celeriac.message.received import name_running_call, update_received
 from celeriac.message.task import epoch_seconds
 from celeriac.protocols import BoundTask
@@ -36,7 +37,7 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     delivery = task.request.delivery_info or {}
     if name := name_running_call(request):
         message.call = name
-    message.deferrals = times = max(message.deferrals or 0, 0) + 1
+    message.deferrals = times = max(Attempt.of(message).deferrals, 0) + 1
     # After any other deferral, the ETA is a limit's, and the task has been waiting for it.
     if message.blocked in (None, "sleep") and (due_at := epoch_seconds(vars(request).get("eta"))):
         message.was_due = int(due_at * 1e6)
@@ -81,9 +82,10 @@ def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: S
     journal, suspensions, wakes = message.resume
     message.resume = wire.Resume(journal, suspensions + 1, suspension.wakes or wakes)
     # A late copy can start an expired journal again under the same id, while the broker still has the former's keys.
-    attempt = [journal, suspension.journal_started_at, message.generation, message.retries_made, suspensions]
-    message.once = wire.HELD_ONCE + short_sha256_digest(repr(attempt))
-    if wire.has_crash_count(message.headers) and suspension.has_progressed:
+    attempt = Attempt.of(message)
+    parts = [journal, suspension.journal_started_at, attempt.generation, attempt.retries, suspensions]
+    message.once = wire.HELD_ONCE + short_sha256_digest(repr(parts))
+    if has_crash_count(message.headers) and suspension.has_progressed:
         message.forget_crashes()
         # The redelivery has stored STARTED with its crash count. Before 0.2, a worker that gets the next message
         # would take that for a later attempt, and could not store its result.
@@ -102,12 +104,13 @@ def _hand_off_key(message: TaskMessage, queue: str | None) -> str:
     """
     if message.call is None and message.place is None:
         return wire.HELD_ONCE + uuid4().hex
+    attempt = Attempt.of(message)
     counters = [message.headers.get(name) for name in wire.COUNTERS]
-    if message.generation:
+    if is_replay(message.headers):
         # A dead letter that was restored from a backup can be replayed again with the same counters.
         counters.append(message.sent)
     counters += filter(None, (message.resent, message.call))
-    if message.suspensions:
+    if was_suspended(message.headers):
         # Two copies of a task become one when it is suspended. The other copy may have been deferred more often.
-        counters.append(message.suspensions)
-    return wire.HELD_ONCE + short_sha256_digest(repr([message.id, message.retries_made, queue, *counters]))
+        counters.append(attempt.suspensions)
+    return wire.HELD_ONCE + short_sha256_digest(repr([message.id, attempt.retries, queue, *counters]))

@@ -41,6 +41,7 @@ from celeriac.flow.identity import deduplication_key, key_from_task_arguments, p
 from celeriac.flow.throttling.costs import costs_of_call
 from celeriac.hooks import run_from_request
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import Attempt
 from celeriac.message.links import with_stable_ids
 from celeriac.message.received import received_headers, received_message, running_message, update_received
 from celeriac.message.task import epoch_seconds
@@ -182,7 +183,7 @@ def _take_turn(run: RunContext) -> None:
     """Defer a task that may have killed a worker, while this worker is running another one."""
     delivery = run.request.delivery_info
     if delivery and delivery.get(IS_SUSPECT):
-        run.hold(taking_turns(running_message(run.task.name, run.request).deferrals or 0))
+        run.hold(taking_turns(Attempt.of(received_message(run.request)).deferrals))
 
 
 def _ask_hooks(run: RunContext) -> None:
@@ -255,7 +256,7 @@ def _offer_steps(run: RunContext) -> None:
         return
     run.offered = CURRENT_RUN.set(run)
     run.body = vars(request).pop(BODY_FIELD, None)
-    if wire.is_resumed(received_headers(request)) and (steps := steps_of(run)) is not None:
+    if wire.names_journal(received_headers(request)) and (steps := steps_of(run)) is not None:
         steps.open_or_defer()
 
 

@@ -28,8 +28,9 @@ from celeriac.flow.identity import (
     policy_has_flow_control,
 )
 from celeriac.flow.throttling.costs import costs_of_call
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.message.arguments import declares_all
+from celeriac.message.attempt import retries_made
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
 from celeriac.message.received import name_running_call, received_message, retry_headers
 from celeriac.plan import Policy
@@ -93,7 +94,7 @@ def _inherit(call: Call) -> None:
     retries = call.options["retries"] or 0
     if is_own and retries != request.retries:
         # Attempts are ordered by their retries, although a task can reset Celery's count.
-        made = wire.retries_made(message.headers, request.retries) + 1
+        made = retries_made(message.headers, request.retries) + 1
         message.retried = made if made > retries else None
     else:
         message.call = uuid4().hex

@@ -12,6 +12,7 @@ from celery import signals
 from kombu.utils import json
 
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import is_retry
 
 _UID = "celeriac.testing.journal"
 
@@ -90,7 +91,7 @@ class SentAndRetriedTaskJournal:
 
     def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
         message = TaskMessage(headers=headers)
-        if message.retries or message.merged_into or message.resume:
+        if is_retry(headers) or message.merged_into or message.resume:
             return
         self._append_entry(
             "sent",

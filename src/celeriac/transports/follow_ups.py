@@ -15,6 +15,7 @@ from typing import Any
 
 from celeriac.compat.celery import current_task
 from celeriac.message import wire
+from celeriac.message.attempt import counted_retries
 from celeriac.message.received import received_headers
 from celeriac.system.running_tasks import RUNNING
 from celeriac.transports.sending import OutgoingMessage
@@ -53,6 +54,6 @@ def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool
     ):
         return False
     if task_id == request.id:
-        return bool(headers.get("retries") == request.retries + 1)
+        return bool(counted_retries(headers) == request.retries + 1)
     next_step = getattr(request, "celeriac_next_step", None)
     return isinstance(next_step, dict) and (next_step.get("options") or {}).get("task_id") == task_id

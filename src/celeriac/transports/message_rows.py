@@ -10,6 +10,7 @@ from kombu.utils.json import dumps
 
 from celeriac.compat import json
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import name_first_message
 from celeriac.transports.payload import (
     Body,
     MalformedEnvelope,
@@ -103,7 +104,7 @@ def _clamp_priority(value: object) -> int:
 def _decode_row(stored: StoredMessageRow) -> dict[str, Any]:
     payload = decode_envelope(stored.envelope)
     # SQLite reuses the id of a deleted row.
-    wire.name_call(payload["headers"], f"{stored.id}.{stored.sent}")
+    name_first_message(payload["headers"], f"{stored.id}.{stored.sent}")
     return payload
 
 

@@ -10,6 +10,7 @@ from uuid import NAMESPACE_OID, uuid5
 
 from celeriac.compat import json
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import counted_retries, name_first_message
 from celeriac.units import parse_timestamp
 
 Body = str | bytes | None
@@ -48,7 +49,7 @@ def name_call_after_tag(payload: dict[str, Any]) -> None:
     headers, tag = payload["headers"], payload["properties"].get("delivery_tag")
     # A client in another language may use a counter or the task id, which another call can have too.
     if isinstance(tag, str) and len(tag) >= _UNIQUE_TAG_MIN_CHARS and tag != headers.get("id"):
-        wire.name_call(headers, tag)
+        name_first_message(headers, tag)
 
 
 def eta_if_in_future(headers: Mapping[str, Any], now: float) -> float | None:
@@ -103,13 +104,12 @@ def to_dead_letter(
         if isinstance(task_id, str)
         else str(uuid5(NAMESPACE_OID, named_after))
     )
-    retries = headers.get("retries")
     TaskMessage(headers=headers).death = {
         "letter": letter,
         "reason": reason,
         "message": why,
         "queue": queue,
-        "attempts": retries + 1 if isinstance(retries, int) else 1,
+        "attempts": counted_retries(headers) + 1,
         "deliveries": deliveries,
         "host": socket.gethostname(),
         "died_at": now,

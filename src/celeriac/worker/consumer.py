@@ -22,6 +22,7 @@ from celeriac.compat.strategy import build_fast_message_handler, task_handler_op
 from celeriac.errors import MessageRefused
 from celeriac.events import emit
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import crash_count, has_crash_count
 from celeriac.message.validation import (
     MalformedTask,
     PoisonTask,
@@ -30,7 +31,7 @@ from celeriac.message.validation import (
     salvage_request_fields,
     validate_task_message,
 )
-from celeriac.message.wire import crash_count_from_headers, has_crash_count, has_sender_clock, is_revoked
+from celeriac.message.wire import has_sender_clock, is_revoked
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
@@ -267,7 +268,7 @@ class Consumer(CeleryConsumer):
         if verdict is Verdict.WITHOUT_SUSPECTS:
             info[IS_SUSPECT] = True
         # A deferral has published a new message, whose header has the number that the old one had reached.
-        carried = crash_count_from_headers(message.headers)
+        carried = crash_count(message.headers)
         if "deliveries" in info:
             info["deliveries"] += carried
             if TaskMessage(headers=message.headers).moves:  # Its former broker may not have counted them.

@@ -17,6 +17,7 @@ from celeriac.events import emit
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.flow.interventions.revocations import store_endings
 from celeriac.message import TaskMessage, stubs, wire
+from celeriac.message.attempt import may_have_run
 from celeriac.message.validation import PoisonTask
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_before_decryption
@@ -248,8 +249,7 @@ def _settle_success(holder: Holder, flow: FlowControl | None) -> None:
     if flow is not None:
         headers = holder.message.headers
         flow.release_dependents_of_succeeded_task(message := TaskMessage(headers=headers))
-        has_earlier_run = headers.get("retries") or wire.is_resumed(headers) or wire.is_replay(headers)
-        if has_earlier_run or RUNS in holder.message.delivery_info:
+        if may_have_run(headers) or RUNS in holder.message.delivery_info:
             end_stream(flow.context, message, holder.context, "succeeded")
 
 

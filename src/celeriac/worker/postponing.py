@@ -15,6 +15,7 @@ from celery.utils.log import get_logger
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import counted_retries
 from celeriac.message.codec import body_to_bytes, forwarded_properties, republishable
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.time_limits import DEPLOY_WAIT, RENDERED_VARIABLE
@@ -92,7 +93,7 @@ class Postponer:
         if since == now:
             emit("tasks", "task.postponed", why=why, **fields)
         if events := self._consumer.event_dispatcher:
-            details = {"name": message.name, "queue": queue, "retries": message.retries}
+            details = {"name": message.name, "queue": queue, "retries": counted_retries(message.headers)}
             events.send("task-rejected", uuid=message.id, requeue=True, blocked=_REASON, **details)
         finish(BareMessage(self._app, received, logger, self._consumer.connection_errors), Deferred(_REASON))
         return True

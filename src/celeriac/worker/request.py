@@ -27,6 +27,7 @@ from celeriac.compat.tracebacks import release_frames
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, stubs
+from celeriac.message.attempt import counted_retries, was_deferred
 from celeriac.message.received import keep_received_headers
 from celeriac.redaction import redacted, sanitize
 from celeriac.runtime import runtime_of
@@ -391,7 +392,7 @@ class Request(compat.Request):
             return False
         # A resumable task expires only until its first start. Its later messages have no expiry time.
         is_redelivered = self.delivery_info["deliveries"] or self.delivery_info.get("redelivered")
-        may_have_started = is_redelivered or message.deferrals
+        may_have_started = is_redelivered or was_deferred(message.headers)
         if may_have_started and message.has_expired and has_started(get_flow_control(self.app), message):
             self.expires = self.request_dict["expires"] = None
         return super().maybe_expire()
@@ -401,7 +402,7 @@ class Request(compat.Request):
     @property
     def attempts_made(self) -> int:
         """The number of runs, including the first one and all retries."""
-        return int(self.request_dict.get("retries") or 0) + 1
+        return counted_retries(self.request_dict) + 1
 
     @property
     def deliveries_lost(self) -> int:

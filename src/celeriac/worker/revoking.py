@@ -31,6 +31,7 @@ from celeriac.flow.interventions.revocations import (
     store_revocations,
 )
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import counted_retries, crash_count, is_retry, was_deferred
 from celeriac.message.codec import to_kombu
 from celeriac.message.description import describe
 from celeriac.message.validation import request_fields_for_result_backend, validate_task_message
@@ -109,9 +110,7 @@ def find_earlier_ending(app: Celery, message: Any) -> Ending | None:
 def may_have_ended(app: Celery, message: Any) -> bool:
     """Return whether a message is redelivered, ordered or sent by a task. No other message waits for the store."""
     headers = message.headers
-    is_later_message = (
-        headers.get("retries") or headers.get("replaced_task_nesting") or wire.is_deferred(headers)
-    )
+    is_later_message = is_retry(headers) or was_deferred(headers) or headers.get("replaced_task_nesting")
     is_redelivered = message.delivery_info.get("redelivered") or RUNS in message.delivery_info
     if is_later_message or is_redelivered or headers.get("parent_id"):
         return True
@@ -265,7 +264,7 @@ class _WithdrawnMessage:
         self._acks = acks
         self._task = TaskMessage(headers=request_fields_for_result_backend(message))
         # A redelivery that was deferred has stored STARTED, which only an attempt with the same count may overwrite.
-        self.deliveries_lost = message.delivery_info.get("deliveries", 0) + self._task.crashes
+        self.deliveries_lost = message.delivery_info.get("deliveries", 0) + crash_count(self._task.headers)
         self.context = Context(
             self._task.headers, delivery_info={**message.delivery_info, "deliveries": self.deliveries_lost}
         )
@@ -281,7 +280,7 @@ class _WithdrawnMessage:
             name=task.name,
             queue=self.message.delivery_info.get("routing_key"),
             group_id=self.message.headers.get("group"),
-            retries=task.retries,
+            retries=counted_retries(task.headers),
             generation=task.generation,
             key=task.key,
             facts=describe(TaskMessage.without_body(self.message.headers, self.message.properties)).facts(),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import Attempt
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import RunIdStore
@@ -263,7 +264,8 @@ def _apply(store: RunIdStore, task: _Task, change: _Change) -> None:
 
 def run_ids_key(message: TaskMessage) -> str:
     """Return the key of the run ids of a named call's attempt. All copies of its message count crashes together."""
-    return wire.derived_name(message.id, message.call, message.generation, message.retries_made)
+    attempt = Attempt.of(message)
+    return wire.derived_name(message.id, message.call, attempt.generation, attempt.retries)
 
 
 def _task_of(message: Any) -> _Task:

@@ -9,10 +9,11 @@ import msgspec
 import pytest
 
 from celeriac.flow.context import FlowContext
+from celeriac.message.attempt import Attempt
 from celeriac.observe.heartbeat import HeartbeatFile
 from celeriac.observe.vitals import Vitals, _long_runs
 from celeriac.plan import Policy, Pool, Queue
-from celeriac.steps.journals.documents import Attempt, Entry, Head, JournalStore
+from celeriac.steps.journals.documents import Entry, Head, JournalStore
 from celeriac_probe import heartbeats
 
 ONE = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}

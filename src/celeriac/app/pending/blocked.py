@@ -30,6 +30,7 @@ from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
 from celeriac.flow.permits.ordering import OrderedKeys
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import was_deferred
 from celeriac.message.dependencies import ROUND_SEPARATOR, split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
 from celeriac.plan import matching_task_pattern
@@ -255,4 +256,4 @@ class BlockedTaskStore(BlockedTasks):
 
 def _ready_at(message: TaskMessage) -> float | None:
     # A worker blocks a task with a countdown once it is due, and records that time as a send.
-    return message.sent if message.deferrals else None
+    return message.sent if was_deferred(message.headers) else None

@@ -25,6 +25,7 @@ from celeriac.deadletters.letter import letter_from_message
 from celeriac.errors import BrokerError
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import counted_retries
 from celeriac.pending import TaskLookupResult
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
@@ -173,7 +174,7 @@ def with_new_eta(app: Celery, message: Any, due_at: float) -> TaskMessage:
         return TaskMessage(None, headers={**message.headers, "eta": eta})
     plain = guard.verify_and_decrypt(letter_from_message(message).to_message())
     plain.headers.update(
-        eta=eta, expires=message.headers.get("expires"), retries=message.headers.get("retries")
+        eta=eta, expires=message.headers.get("expires"), retries=counted_retries(message.headers)
     )
     protected = guard.encrypt_and_sign(plain)
     # kombu has decompressed the body, and only encryption compresses it again.

@@ -24,6 +24,7 @@ from celeriac.executors.processes.shared_files import SharedQueue
 from celeriac.executors.processes.slot import SlotProcessHandle, TerminationRequest
 from celeriac.executors.processes.slot_memory import Field, RunningTaskRecord
 from celeriac.message import wire
+from celeriac.message.attempt import counted_retries
 from celeriac.message.validation import salvage_request_fields
 from celeriac.runtime import flow_of, runtime_of
 from celeriac.security import message_guard_of
@@ -132,7 +133,8 @@ def _end_failed_task(app: Celery, consumer: Any, message: Any, failure: Failed) 
     """Publish the dead letter that the slot was still trying to publish. The task's result is stored."""
     holder = RefusedMessage(consumer, message)
     if failure.reason not in wire.UNAUTHENTICATED_REASONS and (fields := _undecoded_fields(app, message)):
-        holder.context, holder.attempts_made = Context(fields), (fields.get("retries") or 0) + 1
+        holder.context = Context(fields)
+        holder.attempts_made = counted_retries(fields) + 1
     finish(holder, failure)
 
 

@@ -42,6 +42,7 @@ from celeriac.flow.messages import (
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import is_replay, was_deferred
 from celeriac.plan import Policy
 from celeriac.system.retry_queue import RetryQueue
 from celeriac.units import parse_duration
@@ -192,7 +193,7 @@ class UniqueTaskCoordinator:
             message.queue,
             due=max(eta, time.time()) + offset_s,
             expires_at=message.expires_at and message.expires_at + offset_s,
-            has_countdown=bool(eta) and not message.deferrals,
+            has_countdown=bool(eta) and not was_deferred(message.headers),
         )
         self.claims.confirm_published(self._claim_name_and_rule(message)[0], published)
 
@@ -235,7 +236,7 @@ class UniqueTaskCoordinator:
 
     def _yields_to_newer_calls(self, message: TaskMessage) -> bool:
         # An operator who replays a dead letter wants it to run.
-        if message.merge is None or message.generation:
+        if message.merge is None or is_replay(message.headers):
             return False
         policy = self._context.policy_for_task(message.name)
         if policy.unique is None and policy.debounce is None:

@@ -24,6 +24,7 @@ from celeriac.coordination.permits import (
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import was_deferred
 from celeriac.message.codec import ATTEMPT, encode_record_ending
 from celeriac.publish.admission import CAN_WAIT
 from celeriac.runtime import keep_keys_s
@@ -52,7 +53,7 @@ class DirectRoute(ABC):
         return not (
             message.exchange  # Its queues depend on the bindings at the time of its release.
             or message.due_at  # A stored ETA is on another clock.
-            or message.deferrals  # It may give up a reservation, which releases another task.
+            or was_deferred(message.headers)  # It may give up a reservation, which releases another task.
             # The send uses up its key, under which a worker of 0.2 could park it again and then lose it.
             or message.is_hand_off
         )

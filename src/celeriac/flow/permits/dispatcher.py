@@ -44,6 +44,7 @@ from celeriac.flow.permits.ordering import DelayedTurns
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
+from celeriac.message.attempt import is_retry, may_have_run, was_deferred, was_suspended
 
 #: How long a reservation lasts before the sweeper asks whether its message was lost.
 RESERVATION = timedelta(seconds=60)
@@ -145,8 +146,7 @@ class PermitDispatcher:
         """
         self._context.lines.join(message.name for message in messages)
         for message in messages:
-            has_run_before = message.retries or (message.resume and message.resume.suspensions)
-            if has_run_before:
+            if is_retry(message.headers) or was_suspended(message.headers):
                 self._keep_turn_until_due(message)
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
         remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
@@ -421,10 +421,10 @@ class PermitDispatcher:
         ) or self._batches.batch_queue_for_message(policy, message):
             return [wait_queue]
         # A claim already keeps duplicate calls apart. A child, which is never merged, and a deferred call must queue.
-        must_queue = message.deferrals or message.caller
+        must_queue = was_deferred(message.headers) or message.caller
         limits = self._rules.uniqueness_limit_for(policy, message) if must_queue else []
         limits += self._rules.concurrency_limits_for(policy, task, key)
-        if not message.deferrals:
+        if not was_deferred(message.headers):
             # While its rates have room, a backlog stays at the broker, where priorities and autoscaling apply.
             limits = [limit for limit in limits if limit.kind not in RATE_KINDS]
         names = [limit.name for limit in limits]
@@ -469,7 +469,7 @@ class PermitDispatcher:
 
     def _is_behind_own_run(self, message: TaskMessage, limit: PermitQueueSpec) -> bool:
         """Return whether an `ordered` call has come back while its previous run still holds the key."""
-        if not (message.crashes or message.retries or message.suspensions or message.generation):
+        if not may_have_run(message.headers):
             return False
         ordered = self._ordered_limit_for(message)
         if ordered is None or ordered.name != limit.name:
@@ -486,9 +486,9 @@ class PermitDispatcher:
             if limit.kind not in PERMIT_KINDS and not (limit.kind in ("after", "event") and message.resume):
                 ordered = self._ordered_limit_for(message)
                 # A deferred task has also kept the permits that it acquired without a reservation.
-                names = dict.fromkeys(
-                    [*message.reserved, *(self._limit_names(message) if message.deferrals else ())]
-                )
+                names = dict.fromkeys(message.reserved)
+                if was_deferred(message.headers):
+                    names |= dict.fromkeys(self._limit_names(message))
                 unused = [name for name in names if ordered is None or name != ordered.name]
                 handoffs += self._cancel_stored_reservations(message, unused, message.position_us)
         for limit, message in {limit: message for message, limit in blocked}.items():

@@ -19,7 +19,7 @@ from celeriac import events
 from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.exceptions import Cancelled, TaskSuspended
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
 from celeriac.observe.metrics.counts import CounterFileDirectory, MappedCounterFile
 from celeriac.observe.metrics.names import (
     COMPLETIONS,
@@ -73,7 +73,8 @@ class TaskMetrics:
     ) -> None:
         """Count a new task. A retry, a deferral and a call that was merged into another task are not new."""
         name = str(sender)
-        if not (isinstance(headers, dict) and any(map(headers.get, wire.NOT_NEW))):
+        message = TaskMessage(headers=headers if isinstance(headers, dict) else {})
+        if not (message.is_repeat or message.merged_into):
             task = self._counts.cardinality_limited_task_label(name, is_defined=name in self._tasks)
             self._counts.increment(SUBMISSIONS, task, self._queue_label(routing_key))
 

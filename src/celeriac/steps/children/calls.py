@@ -22,6 +22,7 @@ from celeriac.events import emit
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.flow.permits.deadlocks import is_deadlocked
 from celeriac.message import wire
+from celeriac.message.attempt import Attempt
 from celeriac.message.keys import noting_keys, release_keys
 from celeriac.publish import PartlySent, send_many
 from celeriac.publish.continuations import continuing
@@ -120,7 +121,8 @@ class _CallStep:
         self._digests = SignatureDigests(signature, cache(self._first_name_of))
         self._has_sent = self._has_read_reports = False
         message = steps.session.message
-        self._attempt = message.generation, message.retries
+        attempt = Attempt.of(message)
+        self._attempt = attempt.generation, attempt.retries
         inherited = message.caller.held if message.caller else ()
         self._held = [*inherited, *self._flow.rules.limits_held_while_waiting(message)]
 
@@ -170,8 +172,8 @@ class _CallStep:
 
     def _current_try(self) -> str:
         """Identify this try at the call. Another use, `retrying` and a deferral change it, but a crash does not."""
-        message = self._steps.session.message
-        deferrals = (message.deferrals or 0) - message.suspensions
+        attempt = Attempt.of(self._steps.session.message)
+        deferrals = attempt.deferrals - attempt.suspensions
         retries = [scope.retries for scope in self._steps.scopes()]
         return digest_of_arguments([self._current_use(), retries, deferrals])
 

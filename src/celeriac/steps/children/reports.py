@@ -27,6 +27,7 @@ from celeriac.flow.waits.dependencies import AWAITED, child_report_key, task_out
 from celeriac.flow.waits.value_types import Flattener
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import Attempt
 from celeriac.steps.children import ChildWorkerLost
 from celeriac.steps.journals.stored_errors import encode_failure, rebuild_failure
 from celeriac.system.backoff import Backoff
@@ -62,7 +63,9 @@ class ChildReports:
     def add(self, child: TaskMessage, state: str, value: StoredValue) -> None:
         """Store a report, unless the same attempt has made one."""
         store, key = self._context.store, self._key(child.id, state)
-        report, found = _Report(child.name, (child.generation, child.retries), value), None
+        attempt = Attempt.of(child)
+        report = _Report(child.name, (attempt.generation, attempt.retries), value)
+        found = None
         while not store.compare_and_swap(
             key,
             found.version if found else ABSENT,

@@ -23,9 +23,10 @@ from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.interventions.revocations import store_revocations
 from celeriac.flow.waits.mailboxes import Mailboxes
 from celeriac.message import TaskMessage, wire
+from celeriac.message.attempt import Attempt
 from celeriac.steps.children.reports import ChildReports, copy_reports
 from celeriac.steps.journals.claiming import DeliveredCall, find_journal
-from celeriac.steps.journals.documents import Attempt, Head, JournalStore, Slot
+from celeriac.steps.journals.documents import Head, JournalStore, Slot
 from celeriac.steps.journals.parked import remove_leftover
 from celeriac.steps.journals.progress import progress_of
 

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
-from celeriac.steps.journals.documents import SENT_AGAIN, START, Attempt, Entry, Head, JournalStore, Slot
+from celeriac.message.attempt import Attempt, counted_retries, was_deferred
+from celeriac.steps.journals.documents import SENT_AGAIN, START, Entry, Head, JournalStore, Slot
 
 #: "replay" means that the task has returned before, so its steps are read and nothing is written.
 Verdict = Literal["run", "replay", "resend", "outdated", "cancelled", "missing"]
@@ -81,8 +82,9 @@ def _matches_without_name(delivery: DeliveredCall, head: Head) -> bool:  # noqa:
         return False
     # A crash during a deferral can leave two messages. Their send times differ, but they have the same place.
     has_same_place = bool(message.place) and message.place == head.place
-    may_be_copy = has_same_place and head.state != "cancelled" and message.retries <= head.attempt.retries
-    is_deferral = bool(message.deferrals) and Attempt.of(message) != head.attempt
+    is_no_later_retry = counted_retries(message.headers) <= head.attempt.retries
+    may_be_copy = has_same_place and head.state != "cancelled" and is_no_later_retry
+    is_deferral = was_deferred(message.headers) and Attempt.of(message) != head.attempt
     if may_be_copy and (delivery.is_redelivered or is_deferral):
         return True
     has_send_time = message.sent is not None or head.sent is not None

@@ -21,7 +21,8 @@ from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, Versio
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.flow.waits.values import StoredValue
-from celeriac.message import TaskMessage, wire
+from celeriac.message import wire
+from celeriac.message.attempt import Attempt
 
 #: In place of a step's name: the start of the task.
 START = ""
@@ -43,20 +44,6 @@ _CHUNK = 200
 Ranges = tuple[tuple[int, int], ...]
 Kind = Literal["step", "each", "sleep"]
 State = Literal["running", "suspended", "failed", "finished", "cancelled"]
-
-
-class Attempt(NamedTuple):
-    """Orders the messages of one call. A journal passes only to a later message."""
-
-    generation: int
-    retries: int
-    suspensions: int
-    deferrals: int
-
-    @classmethod
-    def of(cls, message: TaskMessage) -> Attempt:
-        """Return the attempt of a message."""
-        return cls(message.generation, message.retries_made, message.suspensions, message.deferrals or 0)
 
 
 class Output(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -13,7 +13,8 @@ from functools import partial
 from celeriac.errors import CoordinationError
 from celeriac.flow import FlowControl
 from celeriac.message import TaskMessage
-from celeriac.steps.journals.documents import Attempt, Head, JournalStore
+from celeriac.message.attempt import Attempt
+from celeriac.steps.journals.documents import Head, JournalStore
 
 
 def check_after_parking(flow: FlowControl, message: TaskMessage) -> None:

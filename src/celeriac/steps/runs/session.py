@@ -16,6 +16,7 @@ from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import Cancelled, Superseded, Suspension
 from celeriac.flow.waits.values import ValueCodec
 from celeriac.message import wire
+from celeriac.message.attempt import counted_retries
 from celeriac.message.received import received_message, update_received
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
 from celeriac.publish.continuations import is_continued
@@ -156,7 +157,7 @@ class Session:
         self.longest_gap_s, self.checkpoint_at = max(self.longest_gap_s, now - self.checkpoint_at), now
         self.has_progressed = True
         if resets_retries:
-            vars(self.run.request)[FORGIVEN_FIELD] = self.message.retries
+            vars(self.run.request)[FORGIVEN_FIELD] = counted_retries(self.message.headers)
 
     def write(self, **changes: Any) -> None:
         """Store the noted entries and these fields of the head. If the journal is lost, set `stop`."""

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from celeriac.message import wire
+from celeriac.message.attempt import name_first_message, needs_call_name
 from celeriac.transports.rabbitmq.delays import ACQUIRED_COUNT, DELIVERY_COUNT
 
 #: The number of recent acknowledgements that are assumed to be lost with a connection.
@@ -70,11 +71,11 @@ def new_message_id() -> str:
 def name_call_after_message_id(raw: Any, queue: str) -> None:
     """Name the call of a py-amqp message. An id that an application has chosen may repeat, and a copy has a new one."""
     headers = raw.properties.get("application_headers")
-    if headers and wire.needs_call_name(headers):
+    if headers and needs_call_name(headers):
         message_id = str(raw.properties.get("message_id"))
         if _SENT_MESSAGE_ID.fullmatch(message_id):
             # An exchange can route one message to several queues.
-            wire.name_call(headers, f"{message_id}.{crc32(queue.encode()):x}")
+            name_first_message(headers, f"{message_id}.{crc32(queue.encode()):x}")
 
 
 def count_requeues(raw: Any) -> int:
