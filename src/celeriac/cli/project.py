@@ -20,6 +20,7 @@ from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celeriac.onboarding.adopting import AdoptionResult
+    from celeriac.onboarding.adopting.advice import Advice
     from celeriac.onboarding.scaffold import FileChange
 
 
@@ -189,7 +190,8 @@ def adopt_command(
 
     The app is imported in a subprocess, with the same modules as in a worker. Its settings, queues, tasks, routes and
     each schedule's next call are compared with and without the plan. The recommended edit is tried in memory. Whatever
-    the project's worker commands and supervisor files specify and the plan does not is listed. No file is overwritten.
+    the project's worker commands and supervisor files specify and the plan does not is listed. Any other text that
+    looks like a worker is listed as a question, and does not become a pool. No file is overwritten.
 
     Exits with 1 if the plan would change something, or if the project cannot be imported or its launcher understood.
     """
@@ -281,14 +283,14 @@ def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
 
     document = msgspec.to_builtins(adoption, enc_hook=str)
     assert isinstance(document, dict)
-    document["advice"] += document["omissions"]
+    document["advice"] += document["omissions"] + document["questions"]
     return document
 
 
 def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
     tasks, schedules = format_count(adoption.tasks, "task"), format_count(adoption.next_calls, "schedule")
     counted = f"{adoption.settings} settings, the options and routes of {tasks}, the next call of {schedules}"
-    compared = f"\nCompared without the plan and with it: {counted}."
+    compared = f"\nCompared the app without the plan and with it: {counted}."
     if adoption.differences:
         echo(f"{compared} These differ:", fg="red", err=err)
         for difference in adoption.differences:
@@ -296,18 +298,20 @@ def _print_comparison(adoption: AdoptionResult, *, err: bool) -> None:
             if difference.fix:
                 echo(f"    fix: {difference.fix}", err=err)
     else:
-        is_partial = adoption.omissions or adoption.not_compared
+        is_partial = adoption.omissions or adoption.questions or adoption.not_compared
         echo(f"{compared} {'None of those differs.' if is_partial else 'They are the same.'}", err=err)
+    echo("Not compared: the pools with your running workers. They come only from the files above.", err=err)
     for reason in adoption.not_compared:
         echo(f"Not compared: {reason}.", fg="yellow", err=err)
-    if adoption.omissions:
-        echo(
-            f"\nMissing from the plan ({len(adoption.omissions)}):",
-            fg="yellow",
-            err=err,
-        )
-    for omission in adoption.omissions:
-        echo(f"  {omission.code} {omission.message}\n    at: {omission.at}\n    fix: {omission.fix}", err=err)
+    _print_open_points("Questions", adoption.questions, err=err)
+    _print_open_points("Missing from the plan", adoption.omissions, err=err)
+
+
+def _print_open_points(title: str, points: Sequence[Advice], *, err: bool) -> None:
+    if points:
+        echo(f"\n{title} ({len(points)}):", fg="yellow", err=err)
+    for point in points:
+        echo(f"  {point.code} {point.message}\n    at: {point.at}\n    fix: {point.fix}", err=err)
 
 
 def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = False) -> None:
@@ -315,7 +319,7 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
     for pool in adoption.pools:
         grace = pool.values.get("grace", "60s").strip('"')
         runs = "" if pool.values.get("replicas") == "0" else f" as {pool.node}, with {grace} to stop"
-        echo(f"  pool {pool.name} reads {', '.join(pool.queues)}{runs}  ({pool.at})", err=err)
+        echo(f"  pool {pool.name} reads {', '.join(pool.queues)}{runs}  ({pool.origin})", err=err)
     _print_comparison(adoption, err=err)
     for place in adoption.connected[:5]:
         echo(f"While it was imported, the app tried to connect to {place}.", err=err)
@@ -369,6 +373,8 @@ def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
     if adoption.differences:
         echo("\nNext: resolve the differences above. Until then, keep your present commands.", err=err)
         return
+    if adoption.questions:
+        echo("\nAnswer the questions above before you replace your workers.", err=err)
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
     if adoption.sender_line is not None and adoption.sender_file is not None:
         echo("Or keep those commands: add that line, and run celeriac recorder beside them.", err=err)

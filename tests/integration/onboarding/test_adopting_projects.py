@@ -647,3 +647,23 @@ def test_next_calls_of_rows_are_compared_without_writing_and_the_line_reads_no_s
     before = (place.folder / "site_of_test/site.db").read_bytes()
     assert list(differences(place)) == ["the next call of schedule started"]
     assert (place.folder / "site_of_test/site.db").read_bytes() == before
+
+
+@pytest.mark.full
+def test_one_app_under_two_names_keeps_its_workers_and_a_variable_for_each_url(place):
+    place.environ.update(QUEUE_URL="redis://127.0.0.1:1/0", STORE_URL="redis://127.0.0.1:1/0")
+    place.write(
+        "tasks.py",
+        "import os\nfrom celery import Celery\nfrom kombu import Queue\n"
+        "app = Celery('tasks', broker=os.environ['QUEUE_URL'], backend=os.environ['STORE_URL'])\n"
+        "app.conf.update(task_create_missing_queues=False, task_queues=[Queue('celery'), Queue('mail')])\n"
+        "@app.task(queue='gone')\ndef lost(): pass\n",
+    )
+    place.write("mailing.py", "from tasks import app\n")
+    place.write("Procfile", "a: celery -A tasks worker -Q celery\nb: celery -A mailing worker -Q mail\n")
+    place.write("Makefile", "work:\n\tcelery -A tasks worker -P solo\n")
+    report = adopted(place, within=240)
+    assert [pool["sources"] for pool in report["pools"]] == [["Procfile:1"], ["Procfile:2"]]
+    assert [question["at"] for question in report["questions"]] == ["Makefile:2"]
+    assert 'broker = "${QUEUE_URL:-redis://}"\nresults = "${STORE_URL:-redis://}"' in report["text"]
+    assert "ADOPT-108" in codes(report)

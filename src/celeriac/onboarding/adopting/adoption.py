@@ -10,6 +10,7 @@ import tempfile
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -36,13 +37,16 @@ from celeriac.onboarding.adopting.discovery import (
     CeleryCommandLine,
     expand_variables,
     find_app_location,
-    find_celery_command_lines,
     find_node_references,
     find_queries_of_delayed_tasks,
     find_task_modules,
+    locate_app_of_command,
+    read_deployment,
 )
+from celeriac.onboarding.adopting.questions import list_questions, separate_manual_workers
 from celeriac.onboarding.adopting.snapshot import (
     AppSnapshot,
+    AppVariable,
     IncludeError,
     SnapshotFailure,
     SnapshotRequest,
@@ -209,6 +213,7 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
         settings: The number of settings that were compared. `tasks` and `schedules` are counted likewise.
         differences: What the plan changes. This is empty if the adoption succeeded.
         omissions: What was read in the project's files and is not in the plan.
+        questions: What the project's files leave open about its workers.
         advice: Suggested improvements.
         connected: The addresses to which the import tried to connect.
         sender_line: The Python statement that applies the plan in processes that send tasks, or None if the app
@@ -230,6 +235,7 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
     schedules: int
     differences: list[ConfigDifference]
     omissions: list[Advice] = []
+    questions: list[Advice] = []
     advice: list[Advice]
     connected: list[str]
     sender_line: str | None = None
@@ -268,10 +274,12 @@ def adopt_project(
         AdoptError: If no app is found, or if it cannot be imported.
         PlanError: If its configuration cannot be expressed as a plan.
     """
-    all_lines = find_celery_command_lines(folder)
-    location = find_app_location(folder, app_path, all_lines)
+    all_lines, lookalikes = read_deployment(folder)
+    apps = _AppIdentifier(folder, allow_connections=allow_connections, timeout_s=timeout_s)
+    location = find_app_location(folder, app_path, all_lines, apps.is_same_app)
     on_found(location.root)
-    lines = [line for line in all_lines if _starts_app(line, location, is_named=app_path is not None)]
+    own_lines = [line for line in all_lines if apps.starts_app(line, location, is_named=app_path is not None)]
+    lines, alternatives = separate_manual_workers(own_lines)
     request = SnapshotRequest(
         app=location.path,
         includes=tuple(dict.fromkeys([*includes, *_collect_cli_option_values(lines, "include")])),
@@ -290,7 +298,7 @@ def adopt_project(
         tried = project.try_edit(draft, plan_file, edit)
     if config_file is None or tried is None:
         differences = [*launchers.report_skipped_setup(before, launched, app_path), *differences]
-    other_apps = [line for line in all_lines if line not in lines]
+    other_apps = [line for line in all_lines if line not in own_lines]
     return AdoptionResult(
         text=draft.text,
         folder=location.root,
@@ -316,6 +324,7 @@ def adopt_project(
             *list_unset_variables(draft.text),
             *list_omissions(before, lines, pools, other_apps=other_apps, carried=project.environ),
         ],
+        questions=list_questions(folder, lines, pools, alternatives=alternatives, lookalikes=lookalikes),
         advice=advice_on_requirements(before, location.root)
         + collect_advice(before, lines, pools, draft.settings, unstable),
         connected=before.connected,
@@ -328,11 +337,50 @@ def adopt_project(
     )
 
 
-def _starts_app(line: CeleryCommandLine, location: AppLocation, *, is_named: bool) -> bool:
-    if line.app is None or line.app.partition(":")[0] in location.path:
-        return True
-    # The module that replaces a launcher has another name than the app that it imports.
-    return line.launcher is not None and is_named
+class _AppIdentifier:
+    """Tells whether two import paths lead to the same app, by importing each in a subprocess."""
+
+    def __init__(self, folder: Path, *, allow_connections: bool, timeout_s: float) -> None:
+        self._folder = folder
+        self._allow_connections = allow_connections
+        self._timeout_s = timeout_s
+        self._origins: dict[str, AppVariable | None] = {}
+
+    def starts_app(self, line: CeleryCommandLine, location: AppLocation, *, is_named: bool) -> bool:
+        if line.app is None:
+            return True
+        # The module that replaces a launcher has another name than the app that it imports.
+        if line.launcher is not None and is_named:
+            return True
+        if _is_abbreviation(line.app, location.path):
+            return True
+        other = locate_app_of_command(self._folder, line)
+        if other is None:
+            return False
+        if self._find_origin(location) is None:
+            # The app needs its commands' variables. A package usually exports the app of one of its modules.
+            return location.path.startswith(f"{line.app.partition(':')[0]}.")
+        return self.is_same_app(location, other)
+
+    def is_same_app(self, first: AppLocation, second: AppLocation) -> bool:
+        origin = self._find_origin(first)
+        return origin is not None and origin == self._find_origin(second)
+
+    def _find_origin(self, location: AppLocation) -> AppVariable | None:
+        if location.path not in self._origins:
+            request = SnapshotRequest(app=location.path, allow_connections=self._allow_connections)
+            self._origins[location.path] = None
+            # An app that cannot be imported is reported as another app.
+            with suppress(AdoptError):
+                snapshot = snapshot_app_in_subprocess(location.root, request, deadline_s=self._timeout_s)
+                self._origins[location.path] = snapshot.origin
+        return self._origins[location.path]
+
+
+def _is_abbreviation(short: str, path: str) -> bool:
+    """Return whether `short` is an app's import path, or one of the forms that Celery completes to it."""
+    module = path.partition(":")[0]
+    return short in (path, module, module.removesuffix(".celery"))
 
 
 class _Draft(NamedTuple):
@@ -392,7 +440,7 @@ class _Project:
             settings,
             beats=int(_project_uses_beat(self.before, self._lines)),
             imports=request.includes,
-            environ=self._url_variables,
+            url_variables=self._url_variables,
             django_settings=self.environ.get(DJANGO_SETTINGS_VARIABLE) if self.before.is_django else None,
         )
         environ = _url_variables_of_plan(text, self.before)
@@ -521,7 +569,7 @@ def _urls_from_global_options(
     """Return the URLs that all commands pass to `celery` and that a plan can supply, because the app sets none.
 
     Returns:
-        The URLs by the variable from which Celery reads them, and by the variable that the commands take them from.
+        The URLs, and the variables that the commands take them from, both by the variable that Celery reads.
     """
     urls: dict[str, str] = {}
     variables: dict[str, str] = {}
@@ -533,9 +581,9 @@ def _urls_from_global_options(
         url = expand_variables(text, os.environ)
         if url and "$" not in url:
             urls[variable] = url
-            variables |= {
-                name: url for name in re.findall(r"\$\{?(\w+)", text) if os.environ.get(name) == url
-            }
+            for name in re.findall(r"\$\{?(\w+)", text):
+                if os.environ.get(name) == url:
+                    variables[variable] = name
     return urls, variables
 
 
@@ -544,16 +592,22 @@ def _find_env_variables_supplying_urls(
 ) -> dict[str, str]:
     """Return the environment variables from which the app takes its broker URL and its result backend URL.
 
+    The keys are the variables from which Celery itself reads those URLs.
+
     An unrelated variable may hold the same URL. To tell them apart, the app is imported again with the name of each
     candidate appended to its value as a URL fragment, which does not change the server's address.
     """
     confirmed = {
-        variable: url for variable, url in _broker_and_result_urls(before) if os.environ.get(variable) == url
+        variable: variable
+        for variable, url in _broker_and_result_urls(before)
+        if os.environ.get(variable) == url
     }
     urls = {
-        url for variable, url in _broker_and_result_urls(before) if variable not in confirmed and "://" in url
+        variable: url
+        for variable, url in _broker_and_result_urls(before)
+        if variable not in confirmed and "://" in url
     }
-    candidates = {name: value for name, value in os.environ.items() if value in urls}
+    candidates = {name: value for name, value in os.environ.items() if value in urls.values()}
     if not candidates:
         return confirmed
     marked = {name: f"{value}#{name}" for name, value in candidates.items()}
@@ -563,9 +617,15 @@ def _find_env_variables_supplying_urls(
         )
     except AdoptError:
         # The app rejected one of the values, so it reads that variable.
-        return confirmed | candidates if len(candidates) == 1 else confirmed
+        if len(candidates) > 1:
+            return confirmed
+        [(name, value)] = candidates.items()
+        return confirmed | {variable: name for variable, url in urls.items() if url == value}
     return confirmed | {
-        name: candidates[name] for name in marked if marked[name] in (probed.broker, probed.results)
+        variable: name
+        for variable, url in _broker_and_result_urls(probed)
+        for name, value in marked.items()
+        if variable in urls and value == url
     }
 
 

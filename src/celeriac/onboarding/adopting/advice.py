@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import combinations
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,7 @@ from celeriac.app.setup.settings import SETTINGS
 from celeriac.deploy.dependencies import warn_of_outdated_requirements
 from celeriac.onboarding.adopting.comparison import uses_task_priorities
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine
-from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.onboarding.adopting.snapshot import UNDECLARED_QUEUE, AppSnapshot
 from celeriac.onboarding.adopting.writing import PREFORK, PoolDraft
 from celeriac.plan.brokers import capabilities_of
 
@@ -56,7 +55,6 @@ def collect_advice(
     return [
         *_advice_on_launcher_programs(snapshot, lines),
         *_advice_on_import_problems(snapshot),
-        *_advice_on_alternative_deployments(pools),
         *_advice_on_ineffective_settings(snapshot),
         *_advice_on_unsafe_settings(snapshot),
         *_advice_on_time_limits(snapshot, pools),
@@ -102,6 +100,15 @@ def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
             at=_format_truncated_name_list(snapshot.unimported),
             fix="if their tasks are in use, add them to imports under [celeriac], or adopt again with --include MODULE",
         )
+    unroutable = [name for name, task in snapshot.tasks.items() if task["queue"] == UNDECLARED_QUEUE]
+    if unroutable:
+        yield make_advice(
+            "ADOPT-108",
+            "these tasks are routed to a queue that task_queues lacks, and task_create_missing_queues is off, "
+            "so sending them fails.",
+            at=_format_truncated_name_list(unroutable),
+            fix="add the queue to task_queues and to a pool, or correct the route",
+        )
     if not snapshot.tasks:
         yield make_advice(
             "ADOPT-107",
@@ -109,17 +116,6 @@ def _advice_on_import_problems(snapshot: AppSnapshot) -> Iterator[Advice]:
             at="imports",
             fix="list the modules that define tasks in [celeriac].imports",
         )
-
-
-def _advice_on_alternative_deployments(pools: Sequence[PoolDraft]) -> Iterator[Advice]:
-    for first, second in combinations(pools, 2):
-        if set(first.queues) == set(second.queues) and first.at.split(":")[0] != second.at.split(":")[0]:
-            yield make_advice(
-                "ADOPT-159",
-                f'pools "{first.name}" and "{second.name}" read the same queues, and `celeriac up` starts both.',
-                at=f"{first.at}, {second.at}",
-                fix="if you deploy with only one of these files, remove the other pool",
-            )
 
 
 def _advice_on_ineffective_settings(snapshot: AppSnapshot) -> Iterator[Advice]:

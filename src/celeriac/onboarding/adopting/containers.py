@@ -108,8 +108,10 @@ def _read_file(path: Path, load: _Loader) -> Iterator[_Definition]:
             yield from _read_kustomization(path, document, load)
         elif "kind" in document:
             yield from _read_pods(path, document)
-        else:
+        elif "services" in document:
             yield from _read_services(path, document["services"], load)
+        elif "compose" in path.name:  # The first version of the format has no `services` key.
+            yield from _read_services(path, document, load)
 
 
 def _read_services(path: Path, services: Any, load: _Loader) -> Iterator[_Definition]:
@@ -130,8 +132,8 @@ def _read_services(path: Path, services: Any, load: _Loader) -> Iterator[_Defini
             path=path,
             line=position[0] + 1,
             owner=f"service/{name}",
-            entrypoint=_read_words(service, "entrypoint"),
-            arguments=_read_words(service, "command"),
+            entrypoint=_read_compose_words(service, "entrypoint"),
+            arguments=_read_compose_words(service, "command"),
             service=Service(
                 name=f'service "{name}"',
                 replicas=None if replicas is None else str(replicas),
@@ -314,5 +316,11 @@ def _read_words(settings: Mapping[str, Any], key: str) -> str | None:
     return None if settings.get(key) is None else _join_words(settings[key])
 
 
+def _read_compose_words(service: Mapping[str, Any], key: str) -> str | None:
+    words = _read_words(service, key)
+    # `$$` leaves a variable to the container's shell.
+    return None if words is None else words.replace("$$", "$")
+
+
 def _join_words(words: Any) -> str:
-    return shlex.join(map(str, words)) if isinstance(words, list) else " ".join(str(words).split())
+    return shlex.join(map(str, words)) if isinstance(words, list) else str(words).replace("\\\n", "").strip()

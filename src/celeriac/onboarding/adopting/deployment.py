@@ -166,7 +166,7 @@ def _omission(what: str, at: str, fix: str) -> Advice:
 def _omitted_options(
     snapshot: AppSnapshot, line: CeleryCommandLine, pools: Sequence[PoolDraft], *, has_copy: bool
 ) -> Iterator[Advice]:
-    if line.wrapper and not line.launcher:
+    if line.wrapper and not (line.launcher or line.is_watched):
         yield _omission(f"the wrapper `{line.wrapper}`", line.at, "put it before `celeriac up`")
     if has_copy:
         return

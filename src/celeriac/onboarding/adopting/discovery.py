@@ -5,36 +5,38 @@ from __future__ import annotations
 import ast
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
 from itertools import islice, takewhile
 from pathlib import Path
 from string import Template
+from typing import NamedTuple
 
 import msgspec
 from celery.bin.beat import beat
 from celery.bin.worker import worker
 
 from celeriac.errors import AdoptError
-from celeriac.onboarding.adopting import dagster
-from celeriac.onboarding.adopting.containers import read_container_commands, read_dockerfile_commands
+from celeriac.onboarding.adopting import dagster, formats
 from celeriac.onboarding.adopting.multi import expand_multi_command
-from celeriac.onboarding.adopting.services import (
-    Service,
-    ServiceCommand,
-    read_supervisord_commands,
-    read_systemd_commands,
-)
+from celeriac.onboarding.adopting.services import Service
 from celeriac.onboarding.adopting.shell import (
-    find_celery_commands,
-    find_exported_variables,
+    WATCHERS,
+    Mention,
+    find_celery_mentions,
     find_program_that_wraps_celery,
     split_command_prefix,
 )
 
-_SCRIPT_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "start", "run", "justfile", "entrypoint")
-_SCRIPT_SUFFIXES = (".sh", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json", ".mk", ".bash")
+_NAME_PREFIXES = ("Procfile", "Makefile", "Dockerfile", "justfile", *formats.SCRIPT_NAME_PREFIXES)
+_SUFFIXES = (
+    ".sh", ".bash", ".mk", ".Dockerfile", ".yml", ".yaml", ".conf", ".service", ".ini", ".toml", ".json",
+    ".j2", ".tpl", ".template", ".tf", ".hcl", ".nomad",
+)  # fmt: skip
+#: The punctuation of a list of words in JSON, TOML or YAML.
+_LIST_PUNCTUATION = re.compile(r"""^\s*- |[\[\]]|,(?=\s|$)|(?<=["']),(?=["'])|(?<=["'\]])\}+""")
 _SKIPPED = {"node_modules", "venv", "env", "site-packages", "__pycache__", "docs", "tests", "build", "dist"}
 #: A directory that contains one of these is a virtual environment, whatever its name.
 _ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
@@ -99,6 +101,18 @@ class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the command starts a worker."""
         return self.kind == "worker"
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether a file watcher restarts the command."""
+        return any(word.rpartition("/")[2] in WATCHERS for word in self.wrapper.split())
+
+
+class Deployment(NamedTuple):
+    """The distinct worker and beat commands in a project's files, and the other text that looks like one."""
+
+    commands: list[CeleryCommandLine]
+    lookalikes: list[CeleryCommandLine]
+
 
 class NodeReference(msgspec.Struct, frozen=True):
     """A worker's node name in a command such as `celery inspect ping -d`, with its file and line."""
@@ -107,27 +121,95 @@ class NodeReference(msgspec.Struct, frozen=True):
     at: str
 
 
-def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
-    """Return the distinct worker and beat commands in a project's files."""
-    found: dict[tuple[object, ...], CeleryCommandLine] = {}
+def read_deployment(folder: Path) -> Deployment:
+    """Read the commands in a project's files."""
     files = _read_small_text_files(_find_script_and_config_files(folder))
     texts = {path.relative_to(folder): text for path, text in files}
-    containers = read_container_commands(
-        {path: text for path, text in texts.items() if path.suffix in (".yml", ".yaml")}
-    )
-    for path in texts:
-        for number, line, service in containers.get(path) or _read_commands(folder, path, texts):
-            for command in _parse_celery_commands_in_line(line, f"{path}:{number}", service):
-                options = (
-                    *command.options.items(),
-                    *command.unknown.items(),
-                    *command.global_options.items(),
+    commands: list[CeleryCommandLine] = []
+    lookalikes: list[CeleryCommandLine] = []
+    for path, fields in formats.read_commands(texts, partial(_find_project_copy, folder)).items():
+        found = [
+            command
+            for number, line, service in fields
+            for mention in find_celery_mentions(line)
+            if mention.is_run
+            for command in _parse_command(mention, f"{path}:{number}", service)
+        ]
+        commands += [command for command in found if not _may_be_prose(command)]
+        lookalikes += [command for command in found if _may_be_prose(command)]
+        if not (found and formats.is_supervisor_file(path, texts)):
+            lookalikes += _find_lookalikes(path, texts[path], found)
+    return Deployment(_merge_copies(commands), lookalikes)
+
+
+def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
+    """Return the distinct worker and beat commands in a project's files."""
+    return read_deployment(folder).commands
+
+
+def _has_options(command: CeleryCommandLine) -> bool:
+    return bool(command.app or command.options or command.unknown or command.global_options)
+
+
+def _may_be_prose(command: CeleryCommandLine) -> bool:
+    """Return whether a script's line may be like `log Starting celery worker`, which starts nothing."""
+    is_behind_unknown_program = bool(command.wrapper) and command.launcher is None
+    return command.service.is_script and is_behind_unknown_program and not _has_options(command)
+
+
+def _find_lookalikes(
+    path: Path, text: str, commands: Sequence[CeleryCommandLine]
+) -> Iterator[CeleryCommandLine]:
+    """Yield the text anywhere in a file that has the form of a command, and is not a part of one of its `commands`."""
+    if "celery" not in text.lower():
+        return
+    for number, line in _join_listed_words(text):
+        for mention in find_celery_mentions(line.replace("$$", "$")):
+            for found in _parse_command(mention, f"{path}:{number}", Service()):
+                is_known = any(
+                    found.kind == command.kind and found.options.items() <= command.options.items()
+                    for command in commands
                 )
-                key = (command.kind, command.app, command.launcher, tuple(sorted(options)))
-                first = found.setdefault(key, command)
-                if first is not command:
-                    found[key] = msgspec.structs.replace(first, copies=(*first.copies, command))
-    return list(found.values())
+                is_whole_value = found.launcher is not None or (mention.is_run and not found.wrapper)
+                if not is_known and (_has_options(found) or is_whole_value):
+                    yield found
+
+
+def _join_listed_words(text: str) -> list[tuple[int, str]]:
+    """Return the numbered lines of any file, with a list that has one word on each line as one line."""
+    lines: list[tuple[int, str]] = []
+    for number, written in formats.join_continued_lines(text):
+        line = _LIST_PUNCTUATION.sub(" ", written).strip()
+        is_item = written.lstrip().startswith(("- ", '"')) and len(line.split()) == 1
+        if is_item and lines:
+            first_number, start = lines.pop()
+            lines.append((first_number, f"{start} {line}"))
+        else:
+            lines.append((number, line))
+    return lines
+
+
+def _merge_copies(commands: Iterable[CeleryCommandLine]) -> list[CeleryCommandLine]:
+    groups: dict[tuple[object, ...], list[CeleryCommandLine]] = {}
+    for command in commands:
+        options = (*command.options.items(), *command.unknown.items(), *command.global_options.items())
+        key = (command.kind, command.app, command.launcher, tuple(sorted(options)))
+        groups.setdefault(key, []).append(command)
+    merged = []
+    for group in groups.values():
+        first, *copies = sorted(group, key=lambda command: (command.service.is_manual, command.is_watched))
+        merged.append(msgspec.structs.replace(first, copies=tuple(copies)))
+    return merged
+
+
+def find_calls_that_start_workers(folder: Path) -> list[str]:
+    """Return the lines at which the project's code calls `worker_main()`."""
+    return [
+        f"{path.relative_to(folder)}:{node.lineno}"
+        for path, tree in _parse_python_modules_containing(folder, containing="worker_main")
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Attribute) and node.attr == "worker_main"
+    ]
 
 
 def find_node_references(folder: Path) -> list[NodeReference]:
@@ -168,54 +250,13 @@ def _is_query(node: ast.expr) -> bool:
     return isinstance(node, ast.Attribute) and node.attr in ("scheduled", "query_task")
 
 
-def _read_commands(folder: Path, path: Path, texts: Mapping[Path, str]) -> Iterable[ServiceCommand]:
-    if path.suffix == ".service" or (
-        path.suffix == ".conf" and any(_is_drop_in(path, unit) for unit in texts)
-    ):
-        return _read_unit_commands(folder, path, texts)
-    text = texts[path]
-    if "celery" not in text.lower():
-        return ()
-    services: list[ServiceCommand] = []
-    if path.name.startswith("Dockerfile"):
-        services = read_dockerfile_commands(_join_continued_lines(text))
-        # Otherwise, a RUN instruction may write the script that starts the worker.
-        services = [command for command in services if any(find_celery_commands(command[1]))]
-    elif "[program:" in text:
-        services = read_supervisord_commands(text)
-    script = Service(variables=find_exported_variables(text))
-    return services or ((number, line, script) for number, line in _join_continued_lines(text))
-
-
-def _is_drop_in(path: Path, unit: Path) -> bool:
-    """Return whether a file amends a systemd unit, or an instance of it."""
-    if (path.suffix, unit.suffix) != (".conf", ".service"):
-        return False
-    return f"{unit.name}.d" in (path.parent.name, re.sub(r"@.*(?=\.service)", "@", path.parent.name))
-
-
-def _read_unit_commands(folder: Path, path: Path, texts: Mapping[Path, str]) -> Iterator[ServiceCommand]:
-    """Yield the commands of a unit or a drop-in that are in effect when systemd has read both."""
-    unit = next((unit for unit in texts if _is_drop_in(path, unit)), path)
-    drop_ins = [file for file in texts if _is_drop_in(file, unit)]
-    # Separate directories are for separate hosts or instances, so they do not override each other.
-    for directory in sorted({file.parent for file in drop_ins}) or [unit.parent]:
-        lines = (
-            (number if file == path else 0, line)
-            for file in (unit, *(file for file in drop_ins if file.parent == directory))
-            for number, line in _join_continued_lines(texts[file])
-        )
-        commands = read_systemd_commands(lines, partial(_find_project_copy, folder, folder / unit))
-        yield from (command for command in commands if command[0])
-
-
 def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
     """Return the project's file that a unit refers to by its installed path: the one with the most similar path."""
     wanted = Path(installed).parts[::-1]
 
     def similarity(path: Path) -> tuple[int, bool]:
         shared = takewhile(lambda pair: pair[0] == pair[1], zip(path.parts[::-1], wanted, strict=False))
-        return len(list(shared)), path.parent == unit.parent
+        return len(list(shared)), path.parent == folder / unit.parent
 
     copies = [
         parent / wanted[0]
@@ -223,20 +264,6 @@ def _find_project_copy(folder: Path, unit: Path, installed: str) -> Path | None:
         if wanted and wanted[0] in names
     ]
     return max(copies, key=similarity, default=None)
-
-
-def _join_continued_lines(text: str) -> Iterator[tuple[int, str]]:
-    """Yield each line with its number, joining lines that are continued with a backslash."""
-    first_line_number = 0
-    parts: list[str] = []
-    for number, line in enumerate(text.splitlines(), start=1):
-        first_line_number = first_line_number if parts else number
-        parts.append(line.removesuffix("\\"))
-        if not line.endswith("\\"):
-            yield first_line_number, "  ".join(parts)
-            parts = []
-    if parts:
-        yield first_line_number, "  ".join(parts)
 
 
 def _walk_project_directories(
@@ -265,40 +292,54 @@ def _read_small_text_files(paths: Iterator[Path]) -> Iterator[tuple[Path, str]]:
 def _find_script_and_config_files(folder: Path) -> Iterator[Path]:
     for parent, names in _walk_project_directories(folder, skipped=("test",)):
         for name in names:
-            if (
-                name.startswith(_SCRIPT_NAME_PREFIXES) or name.endswith(_SCRIPT_SUFFIXES)
-            ) and not name.endswith(".py"):
-                yield parent / name
+            path = parent / name
+            has_known_name = name.startswith(_NAME_PREFIXES) and path.suffix != ".py"
+            if has_known_name or path.suffix in _SUFFIXES or (not path.suffix and _has_shebang(path)):
+                yield path
 
 
-def _parse_celery_commands_in_line(line: str, at: str, service: Service) -> Iterator[CeleryCommandLine]:
-    for prefix, words in find_celery_commands(line):
-        position = _find_celery_subcommand_index(words)
-        if position is None:
-            continue
-        kind, before, after = words[position], words[:position], words[position + 1 :]
-        app = _find_cli_option_value(before, "-A", "--app") or _find_cli_option_value(after, "-A", "--app")
-        app = None if app is None or _VARIABLE.search(app) else expand_variable_defaults(app)
-        launcher = find_program_that_wraps_celery(prefix)
-        variables, wrapper = split_command_prefix(prefix)
-        for own, count in _options_of_each_process(kind, after):
-            parsed = {**_parse_options(before, {}), **own}
-            options = {name: value for name, value in parsed.items() if not name.startswith("-")}
-            unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
-            yield CeleryCommandLine(
-                kind="worker" if kind == "multi" else kind,
-                app=app,
-                options={name: value for name, value in options.items() if name not in unknown},
-                unknown=unknown,
-                replicas=count or service.replicas,
-                launcher=launcher,
-                global_options={
-                    flag: value for flag, value in parsed.items() if flag.startswith("-") and flag != "--app"
-                },
-                wrapper=wrapper,
-                service=msgspec.structs.replace(service, variables={**service.variables, **variables}),
-                at=at,
-            )
+def _has_shebang(path: Path) -> bool:
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(2) == b"#!"
+    return False
+
+
+def _parse_command(mention: Mention, at: str, service: Service) -> Iterator[CeleryCommandLine]:
+    """Yield the processes that a `celery` command starts."""
+    prefix, words, _ = mention
+    position = _find_celery_subcommand_index(words)
+    if position is None or "--help" in words:
+        return
+    kind, before, after = words[position], words[:position], words[position + 1 :]
+    launcher = find_program_that_wraps_celery(prefix)
+    assigned, wrapper = split_command_prefix(prefix)
+    variables = {**service.variables, **assigned}
+    app = (
+        _find_cli_option_value(before, "-A", "--app")
+        or _find_cli_option_value(after, "-A", "--app")
+        or variables.get("CELERY_APP")
+    )
+    app = None if not app or _VARIABLE.search(app) else expand_variable_defaults(app)
+    for own, count in _options_of_each_process(kind, after):
+        parsed = {**_parse_options(before, {}), **own}
+        options = {name: value for name, value in parsed.items() if not name.startswith("-")}
+        unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
+        yield CeleryCommandLine(
+            kind="worker" if kind == "multi" else kind,
+            app=app,
+            options={name: value for name, value in options.items() if name not in unknown},
+            unknown=unknown,
+            replicas=count or service.replicas,
+            launcher=launcher,
+            global_options={
+                flag: value for flag, value in parsed.items() if flag.startswith("-") and flag != "--app"
+            },
+            wrapper=wrapper,
+            service=msgspec.structs.replace(service, variables=variables),
+            at=at,
+        )
 
 
 def _options_of_each_process(kind: str, words: list[str]) -> Iterator[tuple[dict[str, str], str | None]]:
@@ -386,8 +427,15 @@ class AppLocation(msgspec.Struct, frozen=True, kw_only=True):
     at: str
 
 
-def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCommandLine]) -> AppLocation:
+def find_app_location(
+    folder: Path,
+    named: str | None,
+    lines: Sequence[CeleryCommandLine],
+    is_same_app: Callable[[AppLocation, AppLocation], bool] = lambda *_: False,
+) -> AppLocation:
     """Locate the app from `-A`, or else from the project's commands, or else from the module that creates it.
+
+    `is_same_app` is called if the commands use several import paths, which may all lead to one app.
 
     Raises:
         AdoptError: ADOPT-001 if no app is found, or ADOPT-002 if there are several.
@@ -396,13 +444,10 @@ def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCom
         return AppLocation(root=_find_import_root(folder, named) or folder, path=named, at="-A")
     by_lines: dict[str, AppLocation] = {}
     for line in lines:
-        if line.app is None:
-            continue
-        root = _find_import_root(folder, line.app) or (folder if _is_package_installed(line.app) else None)
-        if root is not None:
-            by_lines.setdefault(line.app, AppLocation(root=root, path=line.app, at=line.at))
+        if location := locate_app_of_command(folder, line):
+            by_lines.setdefault(location.path, location)
     found = list(by_lines.values()) or list(find_module_level_celery_apps(folder))
-    if len(found) == 1:
+    if len(found) == 1 or (by_lines and all(is_same_app(found[0], other) for other in found[1:])):
         return found[0]
     launched = next((line for line in lines if line.launcher), None)
     if not found and launched is not None:
@@ -412,6 +457,15 @@ def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCom
             at=launched.at,
             fix="write a module that does the launcher's setup and then imports the app, and name it with -A; "
             "docs/adopt.md has an example",
+        )
+    unit = next((line for line in lines if line.service.missing_files), None)
+    if not found and unit is not None:
+        raise AdoptError(
+            "ADOPT-001",
+            f"no Celery app was found. This unit reads {', '.join(unit.service.missing_files)}, "
+            "but the project has no readable file of that name.",
+            at=unit.at,
+            fix="copy that file beside the unit, under the same name, or name the app with -A",
         )
     if not found:
         raise AdoptError(
@@ -428,6 +482,16 @@ def find_app_location(folder: Path, named: str | None, lines: Sequence[CeleryCom
         known=[f"-A {command.path} ({command.at})" for command in found],
         fix="name one of them with -A",
     )
+
+
+def locate_app_of_command(folder: Path, line: CeleryCommandLine) -> AppLocation | None:
+    """Return the location of the app that a command names, or None if it names none that is installed."""
+    if line.app is None:
+        return None
+    root = _find_import_root(folder, line.app)
+    if root is None and not _is_package_installed(line.app):
+        return None
+    return AppLocation(root=root or folder, path=line.app, at=line.at)
 
 
 def _is_package_installed(app_path: str) -> bool:
@@ -458,17 +522,13 @@ def find_module_level_celery_apps(folder: Path) -> Iterator[AppLocation]:
     """Yield the apps created at module level, by `app = Celery(…)` or by a factory function of the project."""
     for path, tree in _parse_python_modules_containing(folder, containing="celery"):
         for node in tree.body:
-            if (
-                isinstance(node, ast.Assign)
-                and _is_call_that_creates_celery_app(node.value)
-                and isinstance(node.targets[0], ast.Name)
-            ):
+            if variable := _find_assigned_app(node):
                 root = path.parent
                 while (root / "__init__.py").exists() and root != folder:
                     root = root.parent
                 location = f"{path.relative_to(folder)}:{node.lineno}"
                 yield AppLocation(
-                    root=root, path=f"{_module_name_from_path(path, root)}:{node.targets[0].id}", at=location
+                    root=root, path=f"{_module_name_from_path(path, root)}:{variable}", at=location
                 )
 
 
@@ -514,10 +574,19 @@ def _module_defines_celery_tasks(module: ast.Module) -> bool:
     )
 
 
-def _is_call_that_creates_celery_app(value: ast.expr) -> bool:
+def _find_assigned_app(node: ast.stmt) -> str | None:
+    """Return the variable to which a statement assigns a new Celery app."""
+    if not isinstance(node, ast.Assign | ast.AnnAssign) or not _is_call_that_creates_celery_app(node.value):
+        return None
+    target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+    return target.id if isinstance(target, ast.Name) else None
+
+
+def _is_call_that_creates_celery_app(value: ast.expr | None) -> bool:
     if not isinstance(value, ast.Call):
         return False
-    name = value.func.attr if isinstance(value.func, ast.Attribute) else getattr(value.func, "id", "")
+    function = value.func.value if isinstance(value.func, ast.Subscript) else value.func
+    name = function.attr if isinstance(function, ast.Attribute) else getattr(function, "id", "")
     return name == "Celery" or (
         name != "celery"
         and "celery" in name.lower()

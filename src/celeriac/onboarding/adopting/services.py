@@ -8,7 +8,6 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -29,6 +28,9 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
         variables: Its environment variables.
         other_keys: The keys that are none of the above.
         overrides: What other files specify for the same process, by their file and line.
+        missing_files: The files of environment variables that it reads, and that the project does not contain.
+        is_script: Whether the command is in a script or a Makefile, where it may be one of several alternatives.
+        is_manual: Whether none of the project's services starts it, so that it runs only if someone else does.
     """
 
     name: str = ""
@@ -39,6 +41,9 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     other_keys: tuple[str, ...] = ()
     overrides: dict[str, Service] = {}
+    missing_files: tuple[str, ...] = ()
+    is_script: bool = False
+    is_manual: bool = False
 
 
 #: A line number, a command and its other settings.
@@ -73,7 +78,7 @@ def read_systemd_commands(
 ) -> list[ServiceCommand]:
     """Return a unit's start commands. `find_file` returns the project's copy of an `EnvironmentFile`."""
     assigned: dict[str, str] = {}
-    from_files: dict[str, str] = {}
+    files: list[str] = []
     commands: list[tuple[int, str]] = []
     other_keys: dict[str, None] = {}
     section, timeout = "[Service]", None
@@ -83,16 +88,16 @@ def read_systemd_commands(
         if section != "[Service]" or not equals or key.startswith(("#", ";")):
             continue
         if key == "Environment":
-            assigned |= parse_assignments(value)
+            assigned = assigned | parse_assignments(_expand_specifiers(value)) if value else {}
         elif key == "ExecStart":
-            commands = [*commands, (number, value)] if value else []
+            commands = [*commands, (number, _expand_specifiers(value).lstrip("@-:+!"))] if value else []
         elif key in ("TimeoutStopSec", "TimeoutSec"):
             timeout = "infinity" if value == "0" else value
         else:
             other_keys[key] = None
-        if key == "EnvironmentFile" and (path := find_file(value.removeprefix("-"))) is not None:
-            with suppress(PlanError):
-                from_files |= dotenv.read_as_systemd(path)
+        if key == "EnvironmentFile":
+            files = [*files, value.removeprefix("-")] if value else []
+    from_files, missing_files = _read_environment_files(files, find_file)
     if timeout is not None and parse_timeout_s(timeout) is None:
         other_keys["TimeoutStopSec"] = None
     service = Service(
@@ -101,16 +106,42 @@ def read_systemd_commands(
         default_stop_timeout_s=_SYSTEMD_STOP_TIMEOUT_S if timeout is None else None,
         variables={**assigned, **from_files},
         other_keys=tuple(other_keys),
+        missing_files=missing_files,
     )
     variables = {**os.environ, **service.variables}
+
+    def expand(match: re.Match[str]) -> str:
+        return variables.get(match[1] or match[2], match[0])
+
+    # `$$` leaves a variable to the command's shell, which has the same ones.
     return [
-        (
-            number,
-            _SHELL_VARIABLE.sub(lambda match: variables.get(match[1] or match[2], match[0]), command),
-            service,
-        )
+        (number, _SHELL_VARIABLE.sub(expand, command.replace("$$", "$")), service)
         for number, command in commands
     ]
+
+
+def _expand_specifiers(text: str) -> str:
+    """Expand systemd's `%%`. The instance of a template unit is unknown, and is rewritten as a variable."""
+    parts = [re.sub("%[iI]", "${UNIT_INSTANCE}", part) for part in text.split("%%")]
+    return "%".join(parts)
+
+
+def _read_environment_files(
+    files: Iterable[str], find_file: Callable[[str], Path | None]
+) -> tuple[dict[str, str], tuple[str, ...]]:
+    """Return the variables of a unit's files, and the files that could not be read."""
+    variables: dict[str, str] = {}
+    missing = []
+    for file in files:
+        path = find_file(file)
+        if path is None:
+            missing.append(file)
+            continue
+        try:
+            variables |= dotenv.read_as_systemd(path)
+        except PlanError:
+            missing.append(file)
+    return variables, tuple(missing)
 
 
 def read_supervisord_commands(text: str) -> list[ServiceCommand]:
@@ -147,6 +178,7 @@ def _supervisord_programs(
             default_stop_timeout_s=None if "stopwaitsecs" in values else _SUPERVISORD_STOP_TIMEOUT_S,
             variables={**shared, **own},
             other_keys=tuple(key for key in values if key not in read),
+            is_manual=values.get("autostart", "").lower() in ("false", "no", "off", "0"),
         )
         yield number, values["command"], service
 

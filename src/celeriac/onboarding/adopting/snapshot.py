@@ -23,6 +23,9 @@ from celeriac.onboarding.adopting.trial import append_line_on_import
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
 
+#: The queue of a task that Celery refuses to route.
+UNDECLARED_QUEUE = "undeclared"
+
 #: The task attributes that affect how it runs.
 _TASK_ATTRIBUTES = (
     "acks_late", "acks_on_failure_or_timeout", "reject_on_worker_lost", "serializer", "time_limit",
@@ -356,9 +359,13 @@ def _result_backend_class_name(app: Any) -> str:
 
 def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
     from celery.app.task import extract_exec_options  # noqa: PLC0415
+    from celery.exceptions import QueueNotFound  # noqa: PLC0415
 
     options = {name: value for name, value in extract_exec_options(task).items() if value is not None}
-    route = app.amqp.router.route(options, task.name, task_type=task)
+    try:
+        route = app.amqp.router.route(options, task.name, task_type=task)
+    except QueueNotFound:
+        route = {"queue": UNDECLARED_QUEUE}
     queue = route.pop("queue", None)
     attributes = {
         name: to_json_value(getattr(task, name)) for name in _TASK_ATTRIBUTES if hasattr(task, name)

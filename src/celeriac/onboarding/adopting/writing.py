@@ -76,6 +76,11 @@ class PoolDraft(msgspec.Struct, frozen=True, kw_only=True):
         """The node name of its first worker."""
         return f"{self.name}-1@%h"
 
+    @property
+    def origin(self) -> str:
+        """The places of its commands, or why it has none."""
+        return ", ".join(dict.fromkeys(self.sources)) or self.at
+
 
 def draft_pools_from_worker_commands(
     snapshot: AppSnapshot, lines: Sequence[CeleryCommandLine]
@@ -230,13 +235,13 @@ def render_plan_toml(
     *,
     beats: int,
     imports: Sequence[str],
-    environ: Mapping[str, str],
+    url_variables: Mapping[str, str],
     django_settings: str | None = None,
 ) -> str:
     """Return the plan as TOML.
 
     `pins` are the Celery settings whose values must be preserved, and `beats` is the number of beat replicas.
-    `environ` holds the environment variables from which the app takes its URLs.
+    `url_variables` has the variable from which the app takes a URL, by the variable that Celery itself reads.
     """
     head = {
         "name": to_valid_plan_name(snapshot.name),
@@ -245,13 +250,13 @@ def render_plan_toml(
         "imports": list(imports),
         "broker": url_for_plan(
             snapshot.broker,
-            environ,
+            url_variables,
             "CELERY_BROKER_URL",
             is_set_by_app=not {"broker_url", "broker_read_url"}.isdisjoint(snapshot.own),
         ),
         "results": url_for_plan(
             snapshot.results or NO_RESULTS,
-            environ,
+            url_variables,
             "CELERY_RESULT_BACKEND",
             is_set_by_app="result_backend" in snapshot.own,
         ),
@@ -276,7 +281,7 @@ def render_plan_toml(
     for pool in pools:
         parts += [
             "",
-            f"[pools.{_format_toml_key(pool.name)}]  # {pool.at}",
+            f"[pools.{_format_toml_key(pool.name)}]  # {pool.origin}",
             f"queues = {_format_toml_value(list(pool.queues))}",
         ]
         parts += [f"{key} = {value}" for key, value in pool.values.items()]
@@ -292,14 +297,13 @@ def render_plan_toml(
     return "\n".join([*parts, ""])
 
 
-def url_for_plan(url: str, environ: Mapping[str, str], variable: str, *, is_set_by_app: bool) -> str:
+def url_for_plan(url: str, url_variables: Mapping[str, str], variable: str, *, is_set_by_app: bool) -> str:
     """Return the form of a URL for the plan, which never has a password or an address that the app supplies."""
-    # Try `variable` first, because the broker's and the result backend's variables may hold the same URL.
-    for name in (variable, *environ):
-        if environ.get(name) == url and "://" in url:
-            # The app may have a default, so its other commands must keep working without the variable.
-            default = remove_address(url)
-            return f"${{{name}:-{default}}}" if is_set_by_app and lacks_address(default) else f"${{{name}}}"
+    name = url_variables.get(variable)
+    if name is not None and "://" in url:
+        # The app may have a default, so its other commands must keep working without the variable.
+        default = remove_address(url)
+        return f"${{{name}:-{default}}}" if is_set_by_app and lacks_address(default) else f"${{{name}}}"
     # The app may compute another address on another host.
     written = remove_address(url) if is_set_by_app else url
     is_default_login = re.search(r"//guest(:guest)?@(localhost|127\.0\.0\.1)", written)

@@ -2,10 +2,16 @@
 
 import pytest
 
-from celeriac.onboarding.adopting.discovery import find_app_location, find_celery_command_lines
+from celeriac.errors import AdoptError
+from celeriac.onboarding.adopting.discovery import (
+    find_app_location,
+    find_celery_command_lines,
+    read_deployment,
+)
 
 pytestmark = pytest.mark.application
 
+SERVICE = "services:\n  work:\n    command: "
 WORKER = {"queues": "high,low", "concurrency": "4"}
 
 
@@ -13,12 +19,12 @@ WORKER = {"queues": "high,low", "concurrency": "4"}
     ("name", "text"),
     [
         ("Procfile", "worker: celery -A shop worker -Q high,low -c 4\n"),
-        ("docker-compose.yml", "    command: celery -A shop worker --queues=high,low --concurrency=4\n"),
+        ("docker-compose.yml", SERVICE + "celery -A shop worker --queues=high,low --concurrency=4\n"),
         (
             "docker-compose.yml",
-            '    command: ["celery", "-A", "shop", "worker", "-Q", "high,low", "-c", "4"]\n',
+            SERVICE + '["celery", "-A", "shop", "worker", "-Q", "high,low", "-c", "4"]\n',
         ),
-        ("docker-compose.yml", "    command: bash -c 'sleep 1 && celery -A shop worker -Qhigh,low -c4'\n"),
+        ("docker-compose.yml", SERVICE + "bash -c 'sleep 1 && celery -A shop worker -Qhigh,low -c4'\n"),
         ("start.sh", "#!/bin/sh\nexec poetry run celery \\\n  -A shop worker \\\n  -Q high,low \\\n  -c 4\n"),
         ("Makefile", "work:\n\tpython -m celery --app=shop worker -Q high,low -c 4 # all of it\n"),
         ("start.sh", 'exec celery -A "shop" worker -Q "high,low" -c \'4\' 2>&1 | tee log\n'),
@@ -28,8 +34,29 @@ WORKER = {"queues": "high,low", "concurrency": "4"}
         ("start.sh", "celery -A ${APP:-shop} worker -Q high,low -c 4 # it's the only one\n"),
         ("Dockerfile", 'CMD ["celery", "-A", "shop", "worker", "-Q", "high,low", "-c", "4"]\n'),
         ("Makefile", "work:\n\t@$(VENV)/bin/celery -A shop worker -Q high,low -c 4\n"),
-        ("workers.conf", "command=celery -A shop worker -Q high,low -c 4\n"),
-        ("package.json", '  "worker": "celery -A shop worker -Q high,low -c 4",\n'),
+        ("workers.conf", "[program:work]\ncommand=celery -A shop worker -Q high,low -c 4\n"),
+        ("package.json", '{"scripts": {"worker": "celery -A shop worker -Q high,low -c 4"}}'),
+        (
+            "compose.yml",
+            SERVICE + "|\n      sh -c 'migrate\n      celery -A shop worker -Q high,low -c 4\n      rm -f x'",
+        ),
+        ("docker-compose.yml", "work:\n  command: celery -A shop worker -Q high,low -c 4\n"),
+        ("fly.toml", '[processes]\nwork = "celery -A shop worker -Q high,low -c 4"\n'),
+        ("render.yaml", "services:\n- startCommand: celery -A shop worker -Q high,low -c 4\n"),
+        (
+            "task.json",
+            '{"containerDefinitions": [{"command": ["celery", "-Ashop", "worker", "-Qhigh,low", "-c4"]}]}',
+        ),
+        ("pyproject.toml", '[tool.poe.tasks]\nwork = {cmd = "celery -A shop worker -Q high,low -c 4"}\n'),
+        ("uwsgi.ini", "[uwsgi]\nattach-daemon = celery -A shop worker -Q high,low -c 4\n"),
+        ("start.sh", '# it\'s \\\nRUN="celery -A shop worker"\nexec $RUN -Q high,\\\nlow -c 4\n'),
+        ("start.sh", 'echo "celery -A shop worker -c 4"\nCELERY_APP=shop celery worker -Q high,low -c 4\n'),
+        (
+            "Makefile",
+            "APP = celery -A shop\nwork: ## Start a celery worker\n\t$(APP) worker -Q high,low -c 4\n",
+        ),
+        ("Dockerfile", "CMD celery -A shop worker \\\n# the queues\n  -Q high,low -c 4\n"),
+        ("work.service", "ExecStart=celery -A shop worker \\\n# -Q old \\\n  -Q high,low -c 4\n"),
         ("celery.service", "ExecStart=/opt/shop/bin/celery -A shop worker -Q high,low -c 4\n"),
         (
             "compose/local/start",
@@ -41,8 +68,8 @@ def test_worker_command_is_found_in_every_kind_of_file(tmp_path, name, text):
     file = tmp_path / name
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(text)
-    (line,) = find_celery_command_lines(tmp_path)
-    assert (line.kind, line.app, line.options) == ("worker", "shop", WORKER)
+    (line,), lookalikes = read_deployment(tmp_path)
+    assert (line.kind, line.app, line.options, lookalikes) == ("worker", "shop", WORKER, [])
     assert line.at.startswith(name)
 
 
@@ -163,7 +190,8 @@ def test_celery_multi_unit_becomes_its_nodes_with_the_variables_of_its_environme
     (tmp_path / "jobs.service").write_text(UNIT)
     (tmp_path / "conf.d").mkdir()
     (tmp_path / "conf.d/jobs").write_text(
-        'CELERY_BIN=/opt/shop/bin/celery\nNODES="web mail spare"\nNODE_OPTIONS="-c 8 -c:web 2 -Q:mail,spare mail"\n'
+        'CELERY_BIN=/opt/shop/bin/celery\nNODES="web mail spare"\n'
+        'NODE_OPTIONS="-c 8 \\\n -c:web 2 -Q:mail,spare mail"\n'
     )
     assert workers(tmp_path) == [("shop", "web", None, "2", None), ("shop", "mail", "mail", "8", "2")]
 
@@ -204,3 +232,22 @@ def test_supervisord_expressions_are_expanded(tmp_path, monkeypatch):
     ]
     slow = find_celery_command_lines(tmp_path)[1]
     assert (slow.at, slow.unknown) == ("supervisord.conf:10", {"${UNSET}": ""})
+
+
+def test_instance_of_a_template_unit_is_unknown(tmp_path):
+    (tmp_path / "work@.service").write_text("ExecStart=/bin/celery -A shop worker -Q %i -n work@%%h\n")
+    (line,) = find_celery_command_lines(tmp_path)
+    assert (line.options, list(line.unknown)) == ({"hostname": "work@%h"}, ["queues"])
+
+
+def test_missing_app_is_explained_by_the_missing_environment_file(tmp_path):
+    (tmp_path / "jobs.service").write_text(UNIT)
+    with pytest.raises(AdoptError, match=r"reads /etc/conf\.d/jobs") as refused:
+        find_app_location(tmp_path, None, find_celery_command_lines(tmp_path))
+    assert (refused.value.code, refused.value.at) == ("ADOPT-001", "jobs.service:4")
+
+
+@pytest.mark.parametrize("statement", ['app = Celery[Job]("shop")', 'app: Celery = Celery("shop")'])
+def test_app_with_type_annotations_is_found(tmp_path, statement):
+    (tmp_path / "jobs.py").write_text(statement)
+    assert find_app_location(tmp_path, None, []).path == "jobs:app"

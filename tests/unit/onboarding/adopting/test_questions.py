@@ -1,0 +1,110 @@
+"""Text that may not start a worker becomes a question, and never a pool."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac.onboarding.adopting.deployment import list_omissions
+from celeriac.onboarding.adopting.discovery import read_deployment
+from celeriac.onboarding.adopting.questions import list_questions, separate_manual_workers
+from celeriac.onboarding.adopting.writing import draft_pools_from_worker_commands
+
+pytestmark = pytest.mark.application
+
+WORKER = "celery -A shop worker"
+PROCFILE = {"Procfile": f"worker: {WORKER} -Q celery -c 1\n"}
+
+
+@pytest.fixture
+def adopt(tmp_path):
+    def run(files):
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        settings = {"task_time_limit": None}
+        snapshot = SimpleNamespace(queues={"celery": {}}, tasks={}, settings=settings, own=[])
+        commands, lookalikes = read_deployment(tmp_path)
+        lines, alternatives = separate_manual_workers(commands)
+        pools = draft_pools_from_worker_commands(snapshot, lines)
+        questions = list_questions(tmp_path, lines, pools, alternatives=alternatives, lookalikes=lookalikes)
+        omissions = list_omissions(snapshot, lines, pools, other_apps=[], carried={})
+        return SimpleNamespace(
+            sources=[pool.origin for pool in pools],
+            questions=[(question.code, question.at) for question in questions],
+            omitted=[omission.message for omission in omissions],
+        )
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "line"),
+    [
+        ("help.sh", f'echo "Run {WORKER} -Q mail"', 1),
+        ("help.sh", f"cat <<'END'\n{WORKER} -Q mail\nEND\n", 2),
+        ("help.sh", f'usage="first:\n{WORKER} -Q mail\n"', 2),
+        ("stop.sh", f"sudo pkill -f '{WORKER} -Q mail'", 1),
+        ("work.sh", "mylog Starting celery worker", 1),
+        ("runbook.md", f"Then:\n\n    {WORKER} -Q mail\n", 3),
+        ("tox.ini", f"[testenv]\ncommands = {WORKER} -Q mail\n", 2),
+        ("Dockerfile", f'FROM python\nRUN echo "{WORKER} -Q mail" > /start\n', 2),
+        ("chart/values.yaml", "worker:\n  args:\n    - celery\n    - worker\n    - -Q\n    - mail\n", 2),
+        ("chart/pod.yaml", '{{ if .on }}\ncommand: ["celery", "-A", "shop", "worker"]\n', 2),
+        ("roles/work.service.j2", f"[Service]\nExecStart={WORKER} -Q {{{{ queue }}}}\n", 2),
+        ("bin/work", f"#!/bin/sh\n{WORKER} -Q mail\n", 2),
+        ("serve.py", "app.worker_main(['worker'])", 1),
+        ("Makefile", f"work:\n\t{WORKER} -P solo\n", 2),
+        ("debug.sh", f"{WORKER} -Q celery,mail", 1),
+    ],
+)
+def test_text_that_no_service_runs_is_a_question(adopt, name, text, line):
+    found = adopt({**PROCFILE, name: text})
+    assert (found.sources, found.omitted) == (["Procfile:1"], [])
+    assert found.questions == [("ADOPT-145", f"{name}:{line}")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("values.schema.json", '{"description": "Containers to run before the celery worker starts"}'),
+        ("deploy.sh", 'echo "Starting celery worker"\ndocker compose up celery worker\n'),
+        ("deploy.sh", f"# {WORKER} -Q old\n"),
+    ],
+)
+def test_prose_is_neither_a_pool_nor_a_question(adopt, name, text):
+    found = adopt({**PROCFILE, name: text})
+    assert (found.sources, found.omitted, found.questions) == (["Procfile:1"], [], [])
+
+
+def test_script_that_is_the_only_worker_of_its_queue_is_a_pool(adopt):
+    found = adopt({**PROCFILE, "gpu.sh": f"{WORKER} -Q gpu"})
+    assert (found.sources, found.questions) == (["Procfile:1", "gpu.sh:1"], [])
+
+
+def test_script_that_a_service_runs_through_another_is_preferred(adopt):
+    found = adopt(
+        {
+            "compose.yaml": "services: {work: {command: /app/start.sh, scale: 3}}",
+            "start.sh": "migrate\nexec bin/work\n",
+            "bin/work": f"#!/bin/sh\nexec {WORKER} -c 4\n",
+            "debug.sh": f"{WORKER} -P solo",
+            "a_watched.sh": f"watchmedo auto-restart -- {WORKER} -c 4",
+        }
+    )
+    assert found.sources == ["bin/work:2, a_watched.sh:1"]
+    assert found.questions == [("ADOPT-145", "debug.sh:1")]
+    assert found.omitted == ['not carried over: 3 replicas of service "work".']
+
+
+@pytest.mark.parametrize(
+    ("files", "code"),
+    [
+        ({"start.sh": f"if $DEBUG; then\n{WORKER} -c 1\nelse\n{WORKER} -c 8\nfi"}, "ADOPT-159"),
+        ({"work.service": f"EnvironmentFile=/etc/shop\nExecStart={WORKER}"}, "ADOPT-146"),
+        ({"start.sh": f"{WORKER} -Q ${{QUEUES:-celery}}"}, "ADOPT-147"),
+    ],
+)
+def test_pool_that_rests_on_an_assumption_comes_with_a_question(adopt, files, code):
+    assert [asked for asked, _ in adopt(files).questions] == [code]
