@@ -14,6 +14,8 @@ from celeriac.message import wire
 from celeriac.message.attempt import retries_made
 from celeriac.message.received import received_message
 
+_DERIVED_FIELD = "celeriac_derived_ids"
+
 
 def with_stable_ids(links: Any, request: Any, role: str) -> Any:
     """Return a copy of a request's links, in which the tasks without an id have one that derives from its call.
@@ -25,24 +27,31 @@ def with_stable_ids(links: Any, request: Any, role: str) -> Any:
     if message.call is None:
         return links
     retries = retries_made(message.headers, request.retries)
+    path = (request.id, message.call, message.generation, retries, role)
     try:
-        return _with_ids(links, (request.id, message.call, message.generation, retries, role))
+        return _with_ids(links, path, vars(request).setdefault(_DERIVED_FIELD, set()))
     except (AttributeError, LookupError, TypeError):
         return links  # Celery reports a malformed link when it sends that.
 
 
-def _with_ids(part: Any, path: tuple[object, ...]) -> Any:
+def is_derived_id(task_id: str, request: Any) -> bool:
+    """Return whether `with_stable_ids` gave this id to one of a request's links, so that nobody is waiting for it."""
+    return task_id in vars(request).get(_DERIVED_FIELD, ())
+
+
+def _with_ids(part: Any, path: tuple[object, ...], derived: set[str]) -> Any:
     if isinstance(part, list | tuple):
-        return [_with_ids(member, (*path, index)) for index, member in enumerate(part)]
+        return [_with_ids(member, (*path, index), derived) for index, member in enumerate(part)]
     if not isinstance(part, Mapping) or _forms_chord(part):
         return part
     if part.get("subtask_type"):
-        tasks = _with_ids(part["kwargs"]["tasks"], path)
+        tasks = _with_ids(part["kwargs"]["tasks"], path, derived)
         return {**part, "kwargs": {**part["kwargs"], "tasks": tasks}}
     options = part.get("options") or {}
     if options.get("task_id"):
         return part
     task_id = str(UUID(wire.derived_name(*path)))
+    derived.add(task_id)
     return {**part, "options": {**options, "task_id": task_id}}
 
 

@@ -259,7 +259,9 @@ class TaskMessageSender:
         if retry is None:
             retry = self._retry
         needs_stock_sender = not is_publisher or signals.task_sent.receivers
-        if needs_stock_sender or (retry and follows_from_a_task()):
+        # Celery retries a refused callback, but would log a merged one as refused.
+        is_callback = retry and follows_from_a_task() and TaskMessage(headers=extra_headers).merge is None
+        if needs_stock_sender or is_callback:
             return self._stock_sender(producer, name, message, exchange, routing_key, queue, **options)
 
         headers, properties, body, sent_event = message

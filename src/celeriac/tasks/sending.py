@@ -32,6 +32,7 @@ from celeriac.message import TaskMessage
 from celeriac.message.arguments import declares_all
 from celeriac.message.attempt import retries_made
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
+from celeriac.message.links import is_derived_id
 from celeriac.message.received import name_running_call, received_message, retry_headers
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
@@ -58,7 +59,7 @@ class Call:
     """A call that is being sent.
 
     Attributes:
-        task_id: The id that the caller chose, if any.
+        task_id: The id that the caller chose, or that a link has been given.
         is_awaited: Whether a callback, a chain, a chord or a `call` waits for it.
         message: Its headers, which are the ones in `options`.
         has_derived_key: Whether its key comes from its arguments, and not from its caller or an earlier attempt.
@@ -181,7 +182,7 @@ def _identify(call: Call) -> None:
     if task.app.current_worker_task is None and not options.get("parent_id") and RUNNING_UNIQUE.get():
         options["parent_id"] = RUNNING_UNIQUE.get()
     # Something waits for such a call by its own id, or it may never be sent.
-    is_exclusive = call.task_id is not None or call.is_awaited or bool(options.get("group_id"))
+    is_exclusive = _has_chosen_id(call) or call.is_awaited or bool(options.get("group_id"))
     is_exclusive = is_exclusive or bool(message.after) or CURRENT_OUTBOX_BLOCK.get() is not None
     if debounce is not None:
         if is_exclusive or options.get("eta") or options.get("countdown"):
@@ -190,6 +191,13 @@ def _identify(call: Call) -> None:
     message.identity = deduplication_key(task, call.args, call.kwargs, message.key or "")
     if not is_exclusive:
         message.merge = "new"
+
+
+def _has_chosen_id(call: Call) -> bool:
+    if call.task_id is None:
+        return False
+    sender = call.task.app.current_worker_task
+    return sender is None or not is_derived_id(call.task_id, sender.request)
 
 
 def _pickle(call: Call) -> None:

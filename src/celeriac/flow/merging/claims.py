@@ -573,6 +573,9 @@ def _resolve_duplicate_call(
         return claim, DuplicateCallDecision(
             rule.on_conflict, claim.task_id if rule.on_conflict == "join" else call.task_id
         )
+    if call.task_id == claim.task_id:
+        # A redelivered task has sent its link again. That is a copy of the claim's own call, and not a newer one.
+        return claim, DuplicateCallDecision("send", call.task_id)
     if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ran_before):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
             return _issue_new_revision(claim, rule)
