@@ -1,11 +1,11 @@
-"""The exceptions by which flow control ends a delivery without running its task."""
+"""The exceptions by which a delivery ends without a value or an error from its task."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Self
 
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, WorkerLostError
 
 from celeriac.errors import BreakerOpen, NotNow
 from celeriac.pending.states import BlockedReason
@@ -68,6 +68,10 @@ class TaskSuspended(TaskDeferred):
 
 class TaskContinued(Ignore):
     """A child of a `call` has raised `Ignore` after sending another message under its id, so it has not ended."""
+
+
+class TaskExited(WorkerLostError):
+    """The task has raised `SystemExit`. It is not retried. Celery reports such a task with the base class."""
 
 
 class Superseded(Ignore):

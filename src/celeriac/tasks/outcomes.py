@@ -19,7 +19,14 @@ from celery.exceptions import (
 )
 
 from celeriac.errors import ResultsUnavailable
-from celeriac.flow.exceptions import Cancelled, Superseded, TaskContinued, TaskDeferred, TaskSuspended
+from celeriac.flow.exceptions import (
+    Cancelled,
+    Superseded,
+    TaskContinued,
+    TaskDeferred,
+    TaskExited,
+    TaskSuspended,
+)
 from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
 from celeriac.steps.children import ChildWorkerLost
@@ -27,7 +34,7 @@ from celeriac.tasks.stages import policy_of
 
 
 class ProcessDied(Reject):
-    """A run ended as if its worker had died: by a MemoryError, or by `sys.exit()` in the task.
+    """A run ended as if its worker had died: by a MemoryError, or by catching its interruption.
 
     Celery stores no outcome for a `Reject`, so the main process decides whether to redeliver, whatever the pool.
     """
@@ -125,7 +132,7 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
     match error:
         case TimeLimitExceeded() if not is_from_task:
             return Failed("timeout", error)
-        case ChildWorkerLost():
+        case ChildWorkerLost() | TaskExited():
             return Failed("failed", error)
         case ProcessDied() | WorkerLostError() | MemoryError() | SystemExit() | KeyboardInterrupt():
             return Crashed(error, is_process_lost=True)

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 from celery import states
-from celery.exceptions import Ignore, Reject, TaskPredicate
+from celery.exceptions import Ignore, Reject, TaskPredicate, WorkerShutdown, WorkerTerminate
 
 from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
@@ -35,6 +35,7 @@ from celeriac.flow.exceptions import (
     Superseded,
     TaskContinued,
     TaskDeferred,
+    TaskExited,
     deferral_in,
 )
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
@@ -310,6 +311,10 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
                     if (deferral := deferral_in(group)) is None:
                         raise
                     raise deferral from None
+                except SystemExit as ending:
+                    if not _is_own_exit(run, ending):
+                        raise
+                    raise _exit_error(task, ending) from ending
                 finally:
                     is_interrupted = is_tracked and RUNNING.end(key)
                     if run.steps is not None:
@@ -376,6 +381,21 @@ def _report_to_caller(run: RunContext, returned: object, planned: list[str]) -> 
     return report_value(run.flow, child, returned, cut if cut or may_have_cut else None)
 
 
+def _is_own_exit(run: RunContext, ending: SystemExit) -> bool:
+    """Return whether an exit ends only the task. A terminated pool process or a task's own fork must really exit."""
+    is_fork = SLOT.is_pool_process and not SLOT.is_own_process
+    if is_fork or has_received_termination_signal():
+        return False
+    return run.is_in_worker and not isinstance(ending, WorkerShutdown | WorkerTerminate)
+
+
+def _exit_error(task: BoundTask, ending: SystemExit) -> TaskExited:
+    return TaskExited(
+        f"{task.name} called sys.exit({ending.code!r}), so it has no result and is not retried. "
+        "If it runs a command that exits, catch SystemExit, or pass standalone_mode=False to click."
+    )
+
+
 def _discard_outcome() -> None:
     """Keep an interrupted task that has caught its termination from succeeding, failing or being retried."""
     if isinstance(sys.exception(), Exception | None):
@@ -385,9 +405,8 @@ def _discard_outcome() -> None:
 def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
     """Raise the exception that stands for a deferral, a retry or a crash. Return if `error` is the run's end."""
     if isinstance(error, SystemExit):
-        # Celery's shutdown exceptions are subclasses, and a terminated pool process or a task's own fork must exit.
-        is_exiting = has_received_termination_signal() or (SLOT.is_pool_process and not SLOT.is_own_process)
-        if type(error) is SystemExit and run.is_in_worker and not is_exiting:
+        # The task was interrupted. Any other exit of its own has become `TaskExited`.
+        if _is_own_exit(run, error):
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
     elif isinstance(error, Superseded):
         _record_superseded(run, error.args[0])

@@ -175,12 +175,23 @@ def test_an_exception_the_policy_does_not_name_is_not_retried(shops, pool):
 
 
 @every_pool
-@pytest.mark.parametrize("how", ["memory", "exit", "requeue"])
+@pytest.mark.parametrize("how", ["memory", "requeue"])
 def test_a_task_without_an_outcome_runs_as_often_as_the_plan_allows_and_is_poison(shops, pool, how):
     shop = shops[pool]
     sent = shop.send("shop.die", how, how)
     letter = shop.letter_of(sent)
     assert (letter.reason, letter.deliveries, shop.runs(how)) == ("poison", 2, 2)
+    assert eventually(lambda: sent.state == "FAILURE")
+    assert shop.works()
+
+
+@every_pool
+def test_a_task_that_exits_runs_once_and_fails(shops, pool):
+    shop = shops[pool]
+    sent = shop.send("shop.die", "exit", "exit")
+    letter = shop.letter_of(sent)
+    assert (letter.reason, shop.runs("exit")) == ("failed", 1)
+    assert "shop.die called sys.exit(3)" in letter.traceback
     assert eventually(lambda: sent.state == "FAILURE")
     assert shop.works()
 

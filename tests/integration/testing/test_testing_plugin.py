@@ -169,9 +169,9 @@ def test_delays_do_not_wait_and_expiry_holds(celeriac_sent, celeriac_letters):
     celeriac_letters.none()
 
 
-def test_task_that_exits_its_process_becomes_poison(celeriac_letters):
+def test_task_that_exits_fails(celeriac_letters):
     shop.leave.delay()
-    celeriac_letters.one(shop.leave, reason="poison")
+    celeriac_letters.one(shop.leave, reason="failed")
 
 
 def test_sends_of_other_threads_run_too(celeriac_sent):

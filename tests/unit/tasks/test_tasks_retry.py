@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 import celeriac
 from celeriac.errors import AppError
+from celeriac.flow.exceptions import TaskExited
 from celeriac.tasks.backoff import exception_classes, next_delay
 from celeriac.tasks.outcomes import ProcessDied
 
@@ -134,16 +135,16 @@ def test_a_bound_task_keeps_its_signature_and_its_self():
         bound.delay()
 
 
-@pytest.mark.parametrize("error", [MemoryError, SystemExit])
+@pytest.mark.parametrize(("error", "in_worker"), [(MemoryError, ProcessDied), (SystemExit, TaskExited)])
 @pytest.mark.parametrize("caller", ["worker", "direct", "eager"])
-def test_memory_errors_and_exits_count_as_crashes_only_in_a_worker(error, caller):
+def test_memory_errors_and_exits_are_converted_only_in_a_worker(error, in_worker, caller):
     app = shop()
 
     @app.task(shared=False, name="die")
     def die():
         raise error
 
-    expected = ProcessDied if caller == "worker" else error
+    expected = in_worker if caller == "worker" else error
     die.push_request(called_directly=caller == "direct", is_eager=caller == "eager")
     try:
         with pytest.raises(expected):
