@@ -327,6 +327,14 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "could not send the handler task {handler} for dead letter {letter}, and will not retry: {error}",
     ),
+    "task.policy_unapplied": (
+        logging.WARNING,
+        "task {task} was called as {called_as}, so its policy's {keys} cannot apply. To apply all of it, {fix}.",
+    ),
+    "purge.order_unknown": (
+        logging.WARNING,
+        "cannot read which tasks are ordered, so a key whose call is purged needs `celeriac skip`: {error}",
+    ),
     "task.held": (logging.INFO, "task {task}[{task_id}] waits at the broker for {wait_s:.1f}s: {why}"),
     "task.suspended": (logging.INFO, "task {task}[{task_id}] is suspended: {why}"),
     "steps.cancelled": (

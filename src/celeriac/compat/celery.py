@@ -7,7 +7,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import FrameType
 from typing import Any
 
@@ -18,6 +18,7 @@ from celery.app.annotations import resolve_all
 from celery.app.task import Context, Task
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
+from celery.utils.functional import arity_greater
 from kombu.utils.objects import cached_property
 
 from celeriac.compat.validation import find_pydantic_wrapper
@@ -35,6 +36,8 @@ HEADERS_FIELD = "__weakref__"
 STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargsrepr", "compression"})
 #: A body, its content type and its content encoding.
 EncodedBody = tuple[Any, str | None, str | None]
+#: The built-in tasks that call another task for each item. Their keyword argument `task` is its signature.
+MAP_TASKS = ("celery.map", "celery.starmap")
 
 
 def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
@@ -256,3 +259,34 @@ def find_pydantic_result_dumper(function: Callable[..., Any]) -> Callable[[Any],
         no_app, identity, "", dump_kwargs=settings["dump_kwargs"]
     )
     return dump
+
+
+def wrap_errback_calls(app: Any, wrapper: Callable[..., None]) -> None:
+    """Replace the method by which each result backend of an app calls errbacks. Celery has no hook for that.
+
+    Args:
+        wrapper: Receives the app, the backend's own method and that method's arguments.
+    """
+
+    def wrap(backend: Any) -> Any:
+        # A strong reference would keep a thread's backend, and its connections, until the next garbage collection.
+        stock = partial(type(backend)._call_task_errbacks, weakref.proxy(backend))
+        backend._call_task_errbacks = partial(wrapper, app, stock)
+        return backend
+
+    create_backend = app._get_backend
+    app._get_backend = lambda: wrap(create_backend())
+    if app._backend is not None:
+        wrap(app._backend)
+
+
+def is_called_as_function(errback: Any) -> bool:
+    """Return whether Celery passes the request, the exception and the traceback to an errback, without a message."""
+    header = getattr(errback.type, "__header__", None)
+    if header is None or isinstance(header, partial):
+        return False
+    backend = errback.type.backend
+    # Since 5.7, the signature's own arguments do not count.
+    if hasattr(backend, "_errback_arity_greater"):
+        return bool(backend._errback_arity_greater(errback, 1))
+    return bool(arity_greater(header, 1))

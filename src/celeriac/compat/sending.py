@@ -19,7 +19,7 @@ from celery.utils.functional import maybe_list
 from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
 
-from celeriac.compat.celery import TASK_STACKS
+from celeriac.compat.celery import MAP_TASKS, TASK_STACKS
 from celeriac.compat.configuration import FastSettingReader
 from celeriac.compat.python import cached_property
 from celeriac.compat.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
@@ -279,7 +279,8 @@ class Router(stock.Router):
     ) -> dict[str, Any]:
         """Return the publishing options for a call, including its queue."""
         route_from_policy = self._route_from_policy
-        if route_from_policy is None or len(self.routes) != 1 or options.get("queue") is not None:
+        needs_call = options.get("queue") is not None or getattr(task_type, "name", name) in MAP_TASKS
+        if route_from_policy is None or len(self.routes) != 1 or needs_call:
             routed: dict[str, Any] = super().route(options, name, args, kwargs, task_type)
             return routed
         policy = getattr(task_type, "policy", None)

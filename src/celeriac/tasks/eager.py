@@ -34,12 +34,17 @@ def apply_with_retries(task: Any, args: Any = None, kwargs: Any = None, *more: A
             retries = call.options.get("retries", 1)
             if retries > MAX_EAGER_RETRIES:
                 raise
-            request = Context(call.options, id=call.id, task=task.name, args=args or (), kwargs=kwargs or {})
-            request.update(retries=retries - 1, is_eager=True, called_directly=False)
-            # The tracer has skipped `on_retry`, the `task_retry` signal and the log record.
-            report = TraceInfo(states.RETRY, retry).handle_error_state
-            call_as_task(task, request, partial(report, task, request, eager=True, call_errbacks=False))
+            report_retry(task, retry, args, kwargs)
         args = call.args
         kwargs = call.kwargs
         more = ()
         options = {**call.options, "retries": retries}
+
+
+def report_retry(task: Any, retry: Retry, args: Any, kwargs: Any) -> None:
+    """Call `on_retry`, send `task_retry` and log. The tracer skips those if it raises an eager run's `Retry`."""
+    call: Any = retry.sig
+    request = Context(call.options, id=call.id, task=task.name, args=args or (), kwargs=kwargs or {})
+    request.update(retries=call.options.get("retries", 1) - 1, is_eager=True, called_directly=False)
+    report = TraceInfo(states.RETRY, retry).handle_error_state
+    call_as_task(task, request, partial(report, task, request, eager=True, call_errbacks=False))

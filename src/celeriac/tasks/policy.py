@@ -27,6 +27,7 @@ from celeriac.steps.runs.task_run import WORKER
 from celeriac.tasks.backoff import exception_classes
 from celeriac.tasks.batched import is_batched, validate_batch_task
 from celeriac.tasks.former_names import register_former_names, validate_former_names
+from celeriac.tasks.mapping import register_map_tasks
 from celeriac.tasks.pickled import unpack_changed_retries
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.sending import wrap_apply_async
@@ -118,6 +119,7 @@ def apply_policies_to_all_tasks(app: Any) -> None:
     if hasattr(app, "celeriac"):
         apply_policy_to_new_tasks(app)
         register_emit_event_task(app)
+        register_map_tasks(app)
     for task in app.tasks.values():
         if task.Request == CELERY_REQUEST:
             task.Request = REQUEST

@@ -22,6 +22,7 @@ from celeriac.transports.admin import (
 )
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
+from celeriac.transports.purging import ObservedPurgeMixin
 from celeriac.transports.sending import BatchSender, OutgoingMessage, PublishBatch
 from celeriac.transports.transport import LeasingTransport
 
@@ -55,7 +56,7 @@ class SqlTransport(LeasingTransport, virtual.Transport):
     connection_errors = (*virtual.Transport.connection_errors, BrokerUnavailable)
 
 
-class SqlChannel(virtual.Channel):
+class SqlChannel(ObservedPurgeMixin, virtual.Channel):
     """A kombu channel that publishes through a `BatchSender`, and searches its queues page by page."""
 
     supports_fanout = True

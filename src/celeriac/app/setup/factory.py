@@ -14,6 +14,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.app.setup.adoption import adopt as adopt  # noqa: PLC0414 - a released import path
 from celeriac.app.setup.adoption import load_plan, prepare_app
 from celeriac.app.setup.connection_settings import BrokerSettingsDeriver
+from celeriac.app.setup.purging import revoke_ordered_calls_on_purge
 from celeriac.app.setup.settings import (
     CANCEL_ON_CONNECTION_LOSS,
     SOFT_SHUTDOWN,
@@ -24,6 +25,7 @@ from celeriac.app.setup.settings import (
 from celeriac.backends import BACKENDS
 from celeriac.backends.results import extend_result_classes
 from celeriac.compat.celery import (
+    MAP_TASKS,
     clear_cached_pool_and_backend,
     copy_amqp_options_and_queues,
     settings_copied_to_task,
@@ -57,6 +59,7 @@ from celeriac.plan.brokers import make_sqlite_url_absolute
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
 from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
 from celeriac.security import install_message_guard
+from celeriac.tasks.errbacks import apply_policies_to_errbacks
 from celeriac.tasks.large_calls import load_calls_before_run
 from celeriac.tasks.policy import (
     apply_policies_to_all_tasks,
@@ -189,6 +192,8 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
     # This applies to every process, because the recorder reads the messages that workers could not decompress.
     install_size_limited_decompressors()
     extend_result_classes(app)
+    apply_policies_to_errbacks(app)
+    revoke_ordered_calls_on_purge(app)
     observe(app, plan)
     signals.worker_init.connect(
         select_pool_and_consumer_classes, weak=False, dispatch_uid="celeriac.app.setup.factory"
@@ -371,6 +376,11 @@ class TaskPolicyRouter:
         self, name: str, args: Any, kwargs: Any, options: dict[str, Any], task: Any = None, **_: Any
     ) -> dict[str, Any] | None:
         """Return a task's queue and priority, or None to leave the choice to the next router."""
+        if getattr(task, "name", name) in MAP_TASKS and isinstance(mapped := kwargs.get("task"), dict):
+            # Celery routes a map by its task, but not inside a chain or a group, which `chunks` is.
+            registered = None if task is None else task.app.tasks.get(mapped["task"])
+            if route := self.route_from_policy(mapped["task"], registered):
+                return route
         return self.route_from_policy(name, task)
 
     def route_from_policy(self, name: str, task: Any) -> dict[str, Any] | None:

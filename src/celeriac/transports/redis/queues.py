@@ -18,6 +18,7 @@ from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message.keys import IdempotencyKey
 from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.stores.redis_connection import configure_pool
+from celeriac.transports.purging import ObservedPurgeMixin
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
 from celeriac.transports.redis.envelope import clamped_message_priority
@@ -42,7 +43,7 @@ _BINDINGS = "{_kombu}"
 _BINDING_LIFETIME_S = 3600
 
 
-class PublishingChannel(MessageEditingMixin, stock.Channel):
+class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
     """Declares queues as kombu does, and publishes with scripts over a dedicated connection."""
 
     supports_batch_publish = True

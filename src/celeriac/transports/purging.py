@@ -1,0 +1,30 @@
+"""Lets an app take part in a purge that Celery asks of a channel, as `celery purge` and `app.control.purge()` do."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack
+from typing import Any, Protocol
+from weakref import WeakSet
+
+
+class PurgeObserver(Protocol):
+    """Acts before and after a queue is purged."""
+
+    def around_purge(self, channel: Any, queue: str) -> AbstractContextManager[None]:
+        """Return the context in which a channel purges a queue. The channel may belong to any broker."""
+
+
+#: A channel does not know its app, so each app has an observer here for as long as it exists.
+PURGE_OBSERVERS: WeakSet[PurgeObserver] = WeakSet()
+
+
+class ObservedPurgeMixin:
+    """For a virtual channel that is also a `driver.EditableChannel`."""
+
+    def queue_purge(self, queue: str, **options: Any) -> Any:
+        """Delete a queue's waiting messages, and return their number."""
+        stock: Any = super()
+        with ExitStack() as observed:
+            for observer in list(PURGE_OBSERVERS):
+                observed.enter_context(observer.around_purge(self, queue))
+            return stock.queue_purge(queue, **options)

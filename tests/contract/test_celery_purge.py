@@ -1,0 +1,34 @@
+"""Celery's own purge ends the turns of the ordered calls that it deletes."""
+
+from __future__ import annotations
+
+import pytest
+
+from applications.inline_shop import Shop
+from celeriac import Policy
+
+
+@pytest.fixture(params=["sqlite", "redis", "postgres"])
+def broker(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/broker.db"
+    if request.param == "postgres":
+        return request.getfixturevalue("postgres_url")
+    server = request.getfixturevalue("redis_server")
+    server.flush()
+    return server.url
+
+
+def test_an_ordered_key_continues_after_a_purge(tmp_path, broker):
+    ordered = Policy(concurrency=1, ordered=True, key="key")
+    shop = Shop(tmp_path, ordered, broker=broker, coordination=broker.replace("broker.db", "flow.db"))
+    # Like `celery purge`, this app has not imported the task or its policy.
+    operator = Shop(tmp_path, broker=broker, coordination=shop.plan.coordination)
+    with shop.app, operator.app:
+        purged = shop.a.delay("purged")
+        shop.a.delay("blocked")
+        shop.b.delay("plain")
+        assert operator.app.control.purge() == 2
+        shop.a.delay("later")
+        assert shop.work(until=lambda: "later" in shop.ran) == ["blocked", "later"]
+        assert purged.state == "REVOKED"

@@ -1,0 +1,184 @@
+"""A policy applies to the calls that Celery makes for an application: links, errbacks and the items of a map."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from datetime import timedelta
+
+import pytest
+from celery.exceptions import WorkerLostError
+
+import celeriac
+from celeriac import Debounce, Policy, Retry, Unique
+from celeriac.errors import NotNow
+from celeriac.message import wire
+from celeriac.tasks import mapping, unapplied
+from support.messages import take_all
+
+AT_ONCE = Policy(retry=Retry(limit=2, backoff=timedelta()))
+
+
+@pytest.fixture
+def warnings(caplog):
+    unapplied._warn_once.cache_clear()
+    caplog.set_level(logging.WARNING)
+    return lambda: [record.message for record in caplog.records if "cannot apply" in record.message]
+
+
+@pytest.mark.parametrize(
+    "policy",
+    [Policy(unique=Unique()), Policy(debounce=Debounce(quiet=timedelta(hours=1)))],
+    ids=["unique", "debounce"],
+)
+def test_linked_callbacks_are_merged(make_shop, caplog, policy):
+    shop = make_shop(None, policy)
+    for page in range(3):
+        shop.a.apply_async((page,), link=shop.b.si("rebuild").set(countdown=3600 if policy.unique else None))
+    assert shop.work() == [0, 1, 2]
+    with shop.app.connection_for_write() as connection:
+        connection.default_channel.make_delayed_messages_ready(shop.app.conf.task_default_queue, 10)
+    assert len(shop.take_queued()) == 1
+    assert "Giving up" not in caplog.text
+
+
+@pytest.mark.parametrize("on_conflict", ["join", "replace", "again"])
+def test_a_link_that_a_redelivery_sends_again_is_the_same_call(make_shop, on_conflict):
+    shop = make_shop(
+        None, Policy(key="key", unique=Unique(on_conflict=on_conflict)), results="cache+memory://"
+    )
+    shop.a.apply_async((0,), link=shop.b.si("rebuild").set(countdown=3600), headers={wire.CALL: "first"})
+    [message] = take_all(shop.app)
+    with shop.app.producer_or_acquire() as producer:
+        for _ in range(2):
+            producer.publish(
+                message.payload, routing_key=shop.app.conf.task_default_queue, headers=message.headers
+            )
+    assert shop.work() == [0, 0]
+    assert shop.blocked() == []
+
+
+def test_a_callback_with_an_id_of_its_own_is_not_merged(make_shop):
+    shop = make_shop(None, Policy(unique=Unique()))
+    for page in range(2):
+        shop.a.apply_async((page,), link=shop.b.si("rebuild").set(task_id=f"rebuild-{page}"))
+    assert shop.work(until=lambda: len(shop.ran) == 4) == [0, 1, "rebuild", "rebuild"]
+
+
+@pytest.mark.parametrize("results", ["sqlite:///results.db", "cache+memory://"])
+def test_an_immutable_errback_is_retried_and_becomes_a_dead_letter(make_shop, results):
+    shop = make_shop(None, AT_ONCE, results=results)
+    shop.a.apply_async(("charge", "k", True), link_error=shop.b.si("refund", "k", True))
+    assert shop.work() == ["charge", "refund", "refund", "refund"]
+    assert list(shop.take_dead_letters().values()) == ["failed", "failed"]
+
+
+def test_other_errbacks_still_receive_the_request_and_a_warning(make_shop, warnings):
+    shop = make_shop(None, AT_ONCE, tasks={"report": AT_ONCE})
+
+    def report(request, error, traceback):
+        shop.ran.append((request.args[0], type(error)))
+
+    errbacks = [shop.task(report).s(), shop.b.si("refund")]
+    for _ in range(2):
+        shop.a.apply_async(("charge", "k", True), link_error=errbacks)
+    assert shop.work() == ["charge", ("charge", ValueError)] * 2 + ["refund"] * 2
+    [warning] = warnings()
+    assert "report" in warning and "retry" in warning
+
+
+@pytest.mark.parametrize("form", ["map", "starmap", "chunks"])
+def test_a_failed_item_is_retried_after_its_backoff(make_shop, monkeypatch, form):
+    shop = make_shop(tasks={"book": Policy(retry=Retry(backoff=timedelta(seconds=7), jitter=False))})
+    monkeypatch.setattr(mapping, "_wait", shop.ran.append)
+
+    def book(seat):
+        shop.ran.append(seat)
+        if shop.ran == ["a", "b"]:
+            raise OSError
+        return seat.upper()
+
+    task = shop.task(book)
+    rows = [("a",), ("b",), ("c",)]
+    canvas = {"map": task.map("abc"), "starmap": task.starmap(rows), "chunks": task.chunks(rows, 3)}[form]
+    shop.app.set_current()
+    result = canvas.apply_async()
+    assert shop.work() == ["a", "b", 7, "b", "c"]
+    assert result.get() == ([["A", "B", "C"]] if form == "chunks" else ["A", "B", "C"])
+
+
+def test_an_item_that_fails_permanently_ends_the_map_with_its_own_error(make_shop):
+    shop = make_shop(AT_ONCE)
+    shop.app.set_current()
+    result = shop.a.starmap([(1,), (2, "k", True), (3,)]).apply_async()
+    assert shop.work() == [1, 2, 2, 2]
+    assert type(result.result) is ValueError
+    assert shop.take_dead_letters() == {result.id: "failed"}
+
+
+@pytest.mark.parametrize(("refused", "deliveries"), [(1, 2), (2, 1)])
+def test_only_the_first_item_defers_the_whole_map(make_shop, monkeypatch, refused, deliveries):
+    shop = make_shop(tasks={"book": Policy(concurrency=1)})
+    monkeypatch.setattr(mapping, "_RECHECK", timedelta(milliseconds=1))
+    parents = set()
+
+    def book(seat):
+        shop.ran.append(seat)
+        parents.add(shop.app.tasks["celery.map"].request)
+        if seat == refused and shop.ran.count(seat) == 1:
+            raise NotNow("SHOP-001", "busy", wait=timedelta())
+
+    shop.app.set_current()
+    result = shop.task(book).map([1, 2]).apply_async()
+    assert shop.work(until=result.successful) == sorted([1, 2, refused])
+    assert len(parents) == deliveries
+
+
+def test_a_map_warns_once_of_what_cannot_apply_to_its_items(make_shop, warnings):
+    shop = make_shop(Policy(concurrency=1, ordered=True, time_limit=timedelta(minutes=1)))
+    shop.app.set_current()
+    shop.a.chunks([(1,), (2,)], 1).apply_async()
+    assert shop.work() == [1, 2]
+    [warning] = warnings()
+    assert "ordered, time_limit cannot apply" in warning
+
+
+@pytest.mark.parametrize("form", ["chunks", "chain"])
+def test_items_go_to_the_queue_of_their_task(make_shop, form):
+    shop = make_shop(
+        Policy(queue="slow", priority=7), queues={"default": celeriac.Queue(), "slow": celeriac.Queue()}
+    )
+    shop.app.set_current()
+    canvas = shop.a.chunks([(1,)], 1) if form == "chunks" else shop.a.map([1]) | shop.b.s()
+    canvas.apply_async()
+    [message] = take_all(shop.app, "slow")
+    assert message.properties["priority"] == 7
+
+
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}, {"policy": AT_ONCE}], ids=list)
+@pytest.mark.parametrize("kind", [SystemExit, type("UsageExit", (SystemExit,), {})])
+def test_a_task_that_exits_fails_once(make_shop, options, kind):
+    shop = make_shop()
+
+    def command():
+        shop.ran.append("sent")
+        raise kind(0)
+
+    result = shop.task(command, **options).delay()
+    assert shop.work() == ["sent"]
+    assert isinstance(result.result, WorkerLostError)
+    assert "command called sys.exit(0)" in str(result.result)
+    assert shop.take_dead_letters() == {result.id: "failed"}
+
+
+def test_an_exit_frees_the_permit_of_its_task(make_shop):
+    shop = make_shop(tasks={"command": Policy(concurrency=1)})
+
+    def command(code):
+        shop.ran.append(code)
+        sys.exit(code)
+
+    task = shop.task(command)
+    task.delay(1)
+    task.delay(2)
+    assert shop.work() == [1, 2]
