@@ -27,6 +27,8 @@ from celeriac.units import format_size, truncate
 
 #: A file is held in memory, because the format of a column, and whether anything is sent, depend on its last row.
 MAX_FILE_BYTES, MAX_RECORDS = 256 * 2**20, 2_000_000
+#: A cell of this size already fills a message on most brokers.
+MAX_CELL_CHARS = 16 * 2**20
 SPLIT_FIX = "split it into smaller files, or send its records from a program with celeriac.send_many"
 _FORMAT_BY_SUFFIX = {".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 #: UTF-32's marks come first, because one of them starts with UTF-16's.
@@ -273,7 +275,7 @@ class CallFile:
             yield Record(row.line, args, kwargs)
 
     def _split_rows(self, text: str, delimiter: str, *, skips_spaces: bool = False) -> Iterator[_Row]:
-        csv.field_size_limit(max(csv.field_size_limit(), min(len(text), 2**31 - 1)))
+        csv.field_size_limit(MAX_CELL_CHARS)
         taken: list[str] = []
 
         def take_lines() -> Iterator[str]:
@@ -291,6 +293,10 @@ class CallFile:
                     yield _Row(line, [_strip_unless_quoted(cell, written) for cell in cells], written)
                 line = reader.line_num + 1
         except csv.Error as error:
+            if "field limit" in str(error):
+                problem = f"a cell has more than {MAX_CELL_CHARS:,} characters"
+                fix = "close each quote, or keep such a value in a file of its own and send its path"
+                raise self._malformed(problem, line, fix) from None
             raise self._malformed(
                 f"invalid CSV: {error}", line, 'close each quote, and write "" for one'
             ) from None

@@ -18,6 +18,9 @@ _LABEL = re.compile(
 _ROW_COUNT = re.compile(r"\(\d+ rows?( affected)?\)")
 #: Without a label, a sum of fewer rows is too often a coincidence.
 _UNLABELLED_PARTS_MIN = 3
+_EXACT = Decimal("0.005")
+#: The largest share of a total that rounding may explain. Otherwise most small whole numbers would add up.
+_ROUNDING_MAX = Decimal("0.02")
 
 
 class Total(NamedTuple):
@@ -34,12 +37,12 @@ def find_totals(rows: Sequence[Sequence[str]]) -> Iterator[Total]:
     *above, last = rows
     for index, cells in enumerate(above[1:], 1):
         if _LABEL.fullmatch(_first_text(cells)) and has_new_gap(cells, [rows[index - 1]]):
-            yield Total(index, is_confirmed=_adds_up(rows[: index + 1]))
+            yield Total(index, is_confirmed=_adds_up(rows[: index + 1], may_be_rounded=True))
             break
     if _ROW_COUNT.fullmatch(_first_text(last)):
         yield Total(len(above), is_confirmed=True)
     elif _LABEL.fullmatch(_first_text(last)):
-        yield Total(len(above), is_confirmed=_adds_up(rows))
+        yield Total(len(above), is_confirmed=_adds_up(rows, may_be_rounded=True))
     elif has_new_gap(last, above) and _adds_up(rows):
         yield Total(len(above), is_confirmed=len(above) >= _UNLABELLED_PARTS_MIN)
 
@@ -53,18 +56,30 @@ def _first_text(cells: Sequence[str]) -> str:
     return next(filter(None, cells), "")
 
 
-def _adds_up(rows: Sequence[Sequence[str]]) -> bool:
-    return any(map(_ends_with_sum, zip(*rows, strict=False)))
+def _adds_up(rows: Sequence[Sequence[str]], *, may_be_rounded: bool = False) -> bool:
+    return any(_ends_with_sum(column, may_be_rounded=may_be_rounded) for column in zip(*rows, strict=False))
 
 
-def _ends_with_sum(column: Sequence[str]) -> bool:
+def _rounding_error(parts: Sequence[Decimal], total: Decimal) -> Decimal:
+    """Return how far a total can be from the sum of its parts, if a spreadsheet has rounded each cell for display."""
+    exponents = [int(number.as_tuple().exponent) for number in (*parts, total) if number]
+    last_digits = sum(Decimal(1).scaleb(exponent) for exponent in exponents)
+    return min(Decimal(last_digits) / 2, abs(total) * _ROUNDING_MAX)
+
+
+def _ends_with_sum(column: Sequence[str], *, may_be_rounded: bool) -> bool:
     texts = [notations.strip_amount(text) for text in column]
     if texts in (["1", "2", "3"], ["0", "1", "2", "3"]):
         return False  # These number the rows.
     for mark in notations.decimal_marks(texts):
         try:
             *parts, last = (Decimal(notations.ungroup(text, mark).replace(",", ".") or 0) for text in texts)
-            if last and last not in parts and abs(sum(parts) - last) < Decimal("0.005"):
+            if not last or last in parts:
+                continue
+            difference = abs(sum(parts) - last)
+            if difference < _EXACT:
+                return True
+            if may_be_rounded and difference.is_finite() and difference <= _rounding_error(parts, last):
                 return True
         except ArithmeticError:  # The column has text.
             return False

@@ -235,6 +235,9 @@ def test_delimiter_can_be_made_clear_without_a_header(content, decimal, zip_code
         ("name,amount\nAda,1\nBen,4\nTotal (2 customers),5\n", "--no-totals"),
         ("name;amount\nAda;1\nBen;4\nGesamtergebnis;5\n", "--no-totals"),
         ("name,amount\nAda,12\nBen,13\nTOTAL:,25\n", "--no-totals"),
+        ("name,amount\nAda,33.33\nBen,33.33\nEva,33.33\nTotal,100.00\n", "--no-totals"),
+        ("name,percent\nAda,33\nBen,33\nEva,33\nTotal,100\n", "--no-totals"),
+        ("name;city;amount\nAda;Rome;0,67\nEva;Rome;0,67\nSubtotal;;1,33\nBen;Oslo;13\n", "--no-totals"),
         ("name,city,amount\nAda,Rome,12\nEva,Rome,2\nSubtotal,,14\nBen,Oslo,13\n", "--no-totals"),
         ("name;city;amount\nAda;Rome;1.200,5\nBen;Oslo;1\nEva;Bern;2\nYhteensä;;1.203,50\n", "--no-totals"),
     ],
@@ -252,6 +255,8 @@ def test_table_for_any_columns_is_refused_if_its_layout_is_unclear(content, said
         ("sep=;\na, b;n\nB, Ben;13\n", {}, {"a, b": "B, Ben", "n": "13"}),
         ("a,n\nx,1\ny,2\nz,3\n", {}, {"a": "z", "n": "3"}),
         ("a,n\nx,1\nTotal,2\nz,4\n", {}, {"a": "z", "n": "4"}),
+        ("a,n\nShell,1\nEni,1\nTotal,3\n", {}, {"a": "Total", "n": "3"}),
+        ("a,n\nShell,40.00\nEni,60.00\nTotal,100.10\n", {}, {"a": "Total", "n": "100.10"}),
         ("a,n\nShell,1\nEni,1\nTotal,2\n", {"has_no_totals": True}, {"a": "Total", "n": "2"}),
         ("a,n\nx,none\ny,2\n", {"has_header": True}, {"a": "y", "n": "2"}),
     ],
@@ -277,6 +282,16 @@ def test_row_that_only_resembles_a_total_or_a_header_is_sent(content, doubted_li
     notes = []
     assert len(read(content, function=by_object, target="user", notes=notes)) == 3
     assert [int(note.split()[1]) for note in notes if "resembles" in note] == doubted_lines
+
+
+@pytest.mark.parametrize("form", ["a,n\nx,1\n{},2\n", 'a;n\nx;1\n"{}";2\n', "x\ny\n{}\n"])
+def test_oversized_cell_is_refused(form, monkeypatch):
+    monkeypatch.setattr("celeriac.cli.call_files.MAX_CELL_CHARS", 200_000)
+    options = {"function": by_object, "target": "user", "has_header": True}
+    assert len(read(form.format("x" * 200_000), **options)) == 2
+    with pytest.raises(CommandError, match="a cell has more than 200,000 characters") as caught:
+        read(form.format("x" * 200_001), **options)
+    assert caught.value.at == "standard input:3"
 
 
 def test_decorations_of_a_sql_client_are_not_calls():
