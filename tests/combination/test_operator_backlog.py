@@ -28,12 +28,13 @@ import pytest
 
 import celeriac
 from celeriac.app.deployment.store_locations import record_stores
+from celeriac.cli.context import Project
 from celeriac.cli.main import run
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.policies import backlogs
 from celeriac.control.policies.limit_usage import read_limit_groups
 from celeriac.coordination.permits import ConcurrencyPermitRequest
-from celeriac.errors import BrokerError
+from celeriac.errors import AppError, BrokerError
 from celeriac.flow import get_flow_control
 from celeriac.flow.permits.leases import new_run_id
 from celeriac.security.encryption import new_key
@@ -414,6 +415,16 @@ def test_closing_a_breaker_releases_its_backlog(open_shop):
     shop.while_running = lambda: None
     shop.command("breakers", "--reset", "crm")
     shop.work(until=lambda: len(shop.ran) == 3)
+
+
+@one_store
+def test_a_change_reaches_the_backlog_from_a_host_that_cannot_import_the_tasks(open_shop):
+    shop = open_shop(RATES["own"])
+    shop.send(3)
+    shop.work()
+    with patch.object(Project, "app", side_effect=AppError("APP-011", "the app cannot be loaded")):
+        shop.change(None, "--rate", FAST)
+    shop.work(until=lambda: len(shop.ran) == 6)
 
 
 @one_store

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache
 from typing import TYPE_CHECKING, TypeVar
 
 import click
@@ -20,10 +20,12 @@ from celeriac.cli.output import (
     print_json,
     print_table,
 )
-from celeriac.errors import CeleriacError
+from celeriac.errors import AppError, CeleriacError
 from celeriac.units import format_count, format_uncertain_count
 
 if TYPE_CHECKING:
+    from celery import Celery
+
     from celeriac.control.broker import QueueReport
     from celeriac.control.fleet.processes import SupervisorState
     from celeriac.control.listing.backlog import Backlog
@@ -414,7 +416,7 @@ def limits_command(
         raise click.UsageError("--key needs --concurrency, --rate or --reset")
 
     if name is not None and is_changing:
-        load = partial(project.app, with_tasks=True)
+        load = _app_loader_for_backlog(project)
         if note := limits.override_limit(plan, load, name, concurrency, rate, key):
             echo(f"warning: {note}", err=True)
 
@@ -431,6 +433,28 @@ def limits_command(
         _print_limits(groups)
     else:
         echo("the plan has no limits")
+
+
+def _app_loader_for_backlog(project: Project) -> Callable[[], Celery]:
+    """Return a function that loads as much of the app as this host can. The plan suffices for its own policies."""
+    from celeriac.app.pending.siblings import create_app_without_tasks
+
+    @cache
+    def load() -> Celery:
+        try:
+            return project.app(with_tasks=True)
+        except AppError as error:
+            echo(
+                "warning: if tasks are waiting under a policy that is set in their code, they keep their start "
+                f"times, because {error.message}",
+                err=True,
+            )
+        try:
+            return project.app()
+        except AppError:
+            return create_app_without_tasks(project.plan)
+
+    return load
 
 
 def _print_limits(groups: list[LimitGroup]) -> None:
@@ -482,9 +506,7 @@ def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
     from celeriac.control.policies import breakers
 
     plan = project.plan
-    if name is not None and (
-        note := breakers.reset_breaker(plan, name, partial(project.app, with_tasks=True))
-    ):
+    if name is not None and (note := breakers.reset_breaker(plan, name, _app_loader_for_backlog(project))):
         echo(f"warning: {note}", err=True)
     reports = breakers.list_breaker_reports(plan)
     if as_json:
