@@ -110,6 +110,7 @@ class ScheduleEditor:
 
     def _write(self, change: ScheduleChange) -> Outcome:
         if change.action == "delete":
+            self._stored.record_deletion(change.name, change.at)
             return self._delete(change.name)
         outcome: Outcome = "not found"
 

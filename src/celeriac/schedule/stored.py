@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from hashlib import sha256
 from itertools import islice
 from typing import Annotated, TypeVar
 from uuid import uuid4
@@ -37,6 +38,8 @@ _LOCK_TTL, _LOCK_TIMEOUT_S = timedelta(seconds=5), 30.0
 #: The store deletes a document by letting it expire.
 _AT_ONCE = timedelta(milliseconds=1)
 _DELETED = ScheduleState(text=OFF, settled=0.0)
+#: How long a deletion also applies to a copy of the schedule that `celeriac move` brings from another store.
+_KEEP_DELETIONS = timedelta(days=30)
 _MAX_WRITE_ATTEMPTS = 50
 _Revisions = Annotated[list[int], msgspec.Meta(min_length=_SHARDS, max_length=_SHARDS)]
 T = TypeVar("T")
@@ -51,6 +54,7 @@ class StoredSchedules:
         self._store = store
         self._index = schedule_index_key(project)
         self._watchlist = f"{project}/schedule-watchlist"
+        self._deletion_prefix = f"{project[:80]}/schedule-deleted/"
         self.ledger = ScheduleLedger(store, project, kind="stored-schedule")
 
     def revisions(self) -> list[int]:
@@ -140,8 +144,18 @@ class StoredSchedules:
             self._store.compare_and_swap_many(self._index_writes(deleted, is_listed=False), under=lock)
         return deleted
 
+    def record_deletion(self, name: str, at: float) -> None:
+        """Record that the application has deleted a schedule, which may still be in a former store."""
+        key = self._deletion_key(name)
+        _, version = self._store.load_document(key) or (b"", ABSENT)
+        self._store.compare_and_swap(key, version, msgspec.json.encode([name, at]), _KEEP_DELETIONS)
+
     def move_to(self, target: StoredSchedules) -> list[str]:
-        """Move all schedules to another store, and return their names. After an interruption, call it again."""
+        """Move all schedules to another store, and return their names. After an interruption, call it again.
+
+        A schedule that was deleted in either store since it was last set ends up in neither.
+        """
+        self._move_deletions(target)
         names, moved = self.names(), list[str]()
         for start in range(0, len(names), DISPATCH_BATCH_SIZE):
             batch = names[start : start + DISPATCH_BATCH_SIZE]
@@ -154,11 +168,55 @@ class StoredSchedules:
                     [(page, replace(page.entry, is_moving=True)) for page in idle]
                 )
                 stopped = [page for page in marked if page is not None]
-                target.write({page.name: _arrival_of(page.entry) for page in stopped})
-                moved += self.delete(stopped)
+                deleted = {page.name for page in target._select_deleted(stopped)}
+                arriving = [page for page in stopped if page.name not in deleted]
+                target.write({page.name: _arrival_of(page.entry) for page in arriving})
+                # A deletion during that write has found nothing to delete.
+                target._apply_deletions([page.name for page in arriving])
+                moved += [name for name in self.delete(stopped) if name not in deleted]
             else:
                 raise conflict_error(batch[0])
         return moved
+
+    def _move_deletions(self, target: StoredSchedules) -> None:
+        keys = self._store.document_keys(self._deletion_prefix)
+        for start in range(0, len(keys), DISPATCH_BATCH_SIZE):
+            batch = keys[start : start + DISPATCH_BATCH_SIZE]
+            deletions = self._read_deletions(batch)
+            known = target._read_deletions(batch)
+            for name, at in deletions.items():
+                if at > known.get(name, 0.0):
+                    target.record_deletion(name, at)
+            target._apply_deletions(list(deletions))
+
+    def _apply_deletions(self, names: Sequence[str]) -> None:
+        for _ in range(_MAX_WRITE_ATTEMPTS):
+            if not (pages := self._select_deleted(list(self.read(names)))):
+                return
+            self.delete(pages)
+        raise conflict_error(pages[0].name)
+
+    def _select_deleted(self, pages: Sequence[LedgerEntry]) -> list[LedgerEntry]:
+        """Return the entries that were set before a deletion that this store has recorded."""
+        deletions = self._read_deletions([self._deletion_key(page.name) for page in pages])
+        return [
+            page
+            for page in pages
+            if page.entry.definition and page.entry.definition.set_at < deletions.get(page.name, 0.0)
+        ]
+
+    def _read_deletions(self, keys: Sequence[str]) -> dict[str, float]:
+        """Return the time of each recorded deletion, by the schedule's name."""
+        if not keys:
+            return {}
+        deletions = []
+        for key, found in zip(keys, self._store.load_documents(keys), strict=True):
+            if found and (deletion := decode_unless_damaged(key, found.value, tuple[str, float])):
+                deletions.append(deletion)
+        return dict(deletions)
+
+    def _deletion_key(self, name: str) -> str:
+        return self._deletion_prefix + sha256(name.encode()).hexdigest()
 
     def _load_shards(self, numbers: Sequence[int]) -> dict[int, tuple[dict[str, int], int]]:
         """Return the content and the version of shards, by number."""

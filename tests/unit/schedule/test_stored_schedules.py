@@ -302,6 +302,49 @@ def test_an_interrupted_move_stops_the_schedule_and_can_be_repeated(make_shop, t
     assert old.names() == old.move_to(new) == []
 
 
+@pytest.mark.parametrize("is_deleted_in_target", [True, False])
+def test_a_move_applies_deletions_to_schedules_that_were_set_before(
+    make_shop, tmp_path, is_deleted_in_target
+):
+    shop = make_shop()
+    own = StoredSchedules(shop.open_store(), "shop")
+    other = StoredSchedules(shop.open_store(f"sqlite:///{tmp_path}/other.db"), "shop")
+    shop.service.set("in both", MINUTELY)
+    (page,) = own.read(["in both"])
+    set_at = page.entry.definition.set_at
+    earlier, later = (
+        replace(page.entry, definition=replace(page.entry.definition, set_at=at))
+        for at in (set_at - 60, set_at + 3600)
+    )
+    other.write({"in both": lambda _: earlier, "unmoved": lambda _: earlier, "set again": lambda _: later})
+    assert [shop.service.delete(name) for name in ("in both", "unmoved", "set again")] == [True, False, False]
+
+    source, target = (other, own) if is_deleted_in_target else (own, other)
+    moved = source.move_to(target)
+
+    assert moved == ["set again"] * is_deleted_in_target
+    assert (source.names(), target.names()) == ([], ["set again"])
+
+
+def test_a_deletion_during_a_move_is_applied(make_shop, tmp_path, monkeypatch):
+    shop = make_shop()
+    old = StoredSchedules(shop.open_store(f"sqlite:///{tmp_path}/old.db"), "shop")
+    new = StoredSchedules(shop.open_store(), "shop")
+    entry = ScheduleState(
+        text="every 60s", settled=START, definition=encode_definition(shop.app, "a", MINUTELY, 1)
+    )
+    old.write({"a": lambda _: entry})
+    write = new.write
+
+    def delete_and_then_write(edits):
+        assert not shop.service.delete("a")
+        write(edits)
+
+    monkeypatch.setattr(new, "write", delete_and_then_write)
+    old.move_to(new)
+    assert old.names() == new.names() == []
+
+
 @pytest.mark.parametrize("is_new_store_ahead", [False, True])
 def test_a_move_keeps_the_newer_definition_and_the_later_position(make_shop, tmp_path, is_new_store_ahead):
     shop = make_shop()
