@@ -51,6 +51,7 @@ class BoundTask(Protocol):
     name: str
     policy: Policy | None
     ignore_result: bool
+    track_started: bool
     serializer: str
     max_retries: int | None
     time_limit: float | None

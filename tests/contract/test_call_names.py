@@ -171,6 +171,32 @@ def test_copies_from_an_interrupted_deferral_share_their_steps(shop: Shop) -> No
     assert (len(shop.ran), state_of(shop)) == (1, "SUCCESS")
 
 
+def test_deferred_task_is_pending_and_suspended_task_is_started(shop: Shop) -> None:
+    @shop.task(track_started=True)
+    def pay() -> None:
+        shop.fail_once("wait", BUSY)
+        celeriac.sleep("rest", 60)
+
+    pay.apply_async(task_id="order")
+    shop.deliver()
+    assert state_of(shop) == "PENDING"
+    shop.deliver()
+    assert state_of(shop) == "STARTED"
+
+
+def test_deferral_of_a_late_copy_leaves_a_failure_in_place(shop: Shop) -> None:
+    errors = [BUSY, OSError("declined")]
+
+    @shop.task(track_started=True)
+    def pay() -> None:
+        raise errors.pop()
+
+    pay.apply_async(task_id="order")
+    original = shop.deliver()
+    redeliver(shop, original)
+    assert (errors, state_of(shop)) == ([], "FAILURE")
+
+
 @pytest.mark.parametrize("track_started", [False, True])
 @pytest.mark.parametrize("successor", ["suspension", "deferral", "replacement"])
 def test_late_copy_leaves_a_failure_in_place(shop: Shop, successor: str, track_started: bool) -> None:

@@ -216,7 +216,8 @@ class ResultBackend(Backend):
     ) -> Any:
         """Store an outcome, bypassing the retry logic if it only has to be buffered."""
         if state != states.SUCCESS:
-            if state == states.STARTED and self._has_ended_before_redelivery(task_id, request):
+            has_no_outcome = state in (states.PENDING, states.STARTED)
+            if has_no_outcome and self._has_ended_before_redelivery(task_id, request):
                 return result
             result = readable_value(self, state, result)
         if SLOT.is_pool_process and not SLOT.is_storing_result:

@@ -35,6 +35,8 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     """
     request = task.request
     delivery = task.request.delivery_info or {}
+    if not isinstance(refusal, Suspension) and message.resume is None:
+        _retract_started_state(task)
     if name := name_running_call(request):
         message.call = name
     message.deferrals = times = max(Attempt.of(message).deferrals, 0) + 1
@@ -74,6 +76,19 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
         emit("tasks", "task.in_line", **fields)
     # Celery formats the whole traceback of an `Ignore`, which takes milliseconds with its causes.
     raise TaskDeferred(refusal.message, reason) from None
+
+
+def _retract_started_state(task: BoundTask) -> None:
+    """Replace the STARTED that Celery stores before a task's limits are checked.
+
+    This precedes the forwarding, so that it cannot overwrite a state of the next delivery.
+    """
+    request = task.request
+    if task.track_started and not (request.ignore_result or task.ignore_result):
+        with suppress(
+            Exception
+        ):  # An outage of the result backend must not keep the task from being deferred.
+            task.backend.store_result(request.id, None, states.PENDING, request=request)
 
 
 def _advance_resumable_task(task: BoundTask, message: TaskMessage, suspension: Suspension) -> None:
