@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from celeriac.app.setup.settings import SETTINGS
-from celeriac.cli.call_files import MAX_FILE_BYTES, MAX_RECORDS
+from celeriac.cli.call_files import MAX_CELL_CHARS, MAX_FILE_BYTES, MAX_RECORDS
+from celeriac.flow.identity import MAX_KEY_CHARS
 from celeriac.message.validation import LIMIT_BYTES
 from celeriac.records.conditions import MAX_SEARCH_CHARS
 from celeriac.redaction import MAX_TEXT_CHARS
@@ -84,7 +85,9 @@ def render_page() -> str:
         "| a schedule | an interval below 10 ms gets a warning. "
         "A stored one has a name of up to 200 characters and 64 KiB of arguments |\n"
         "| the number of stored schedules | none; beat is measured with 100,000 |\n"
-        f"| a file for `send --from` | {MAX_FILE_BYTES // 2**20} MiB and {MAX_RECORDS:,} records |\n"
+        f"| a file for `send --from` | {MAX_FILE_BYTES // 2**20} MiB and {MAX_RECORDS:,} records, "
+        f"and {MAX_CELL_CHARS:,} characters in a CSV cell |\n"
+        f"| a task's key | {MAX_KEY_CHARS:,} characters when the task is sent |\n"
         f"| a search | {MAX_SEARCH_CHARS:,} characters in each filter |\n"
         "| a console request | 4 MiB, and 1,000 task ids |\n"
     )

@@ -25,6 +25,7 @@ from celeriac.doctor.readings.snapshot import SystemSnapshot
 from celeriac.doctor.release_checks.pending_work import check_release
 from celeriac.doctor.rules.waiting import check_limit_backlog
 from celeriac.errors import AppError, CoordinationUnavailable, FlowError, LetterError
+from celeriac.flow.identity import MAX_KEY_CHARS
 from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.plan import SharedLimit
 from celeriac.publish import publisher
@@ -176,6 +177,18 @@ def test_one_key_gets_another_limit_until_it_is_reset(open_ledger, name):
     assert ledger.queued() == (3 if name == "imports" else 4)
     assert sorted(ledger.run().split()) == ["a1", "a2", "a3", "b1"]
     assert [it.key for it in ledger.operator.limits()] == [None]
+
+
+def test_a_key_above_the_size_limit_is_refused_only_in_a_new_call(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    oversized = "k" * (MAX_KEY_CHARS + 1)
+    with pytest.raises(FlowError, match="FLOW-090"):
+        ledger.work.delay("a1", oversized)
+    with pytest.raises(FlowError, match="FLOW-090"):
+        ledger.work.apply_async(("a2", "a"), key=oversized)
+    ledger.work.delay("a3", oversized[1:])
+    ledger.app.send_task("shop.work", ("a4", oversized))
+    assert ledger.run() == "a3 a4"
 
 
 def test_the_override_of_a_long_key_is_stored_under_its_digest(open_ledger):

@@ -16,7 +16,7 @@ from typing import Any
 
 from kombu.utils import json as kombu_json
 
-from celeriac.errors import AppError
+from celeriac.errors import AppError, FlowError
 from celeriac.events import emit
 from celeriac.flow.key_names import fits_in_key
 from celeriac.message import wire
@@ -34,6 +34,8 @@ from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
 from celeriac.security import message_guard_of
 
+#: A longer key is refused when its task is sent.
+MAX_KEY_CHARS = 2**20
 #: A longer key is replaced by its digest.
 _MAX_KEY_LENGTH = 80
 #: Headers that Celery, Celeriac, a broker or a tracing library adds. They do not change what a task does.
@@ -122,16 +124,30 @@ def key_text(value: object) -> str:
     return _canonical_json(value) if is_json else str(value)
 
 
-def canonical_limit_key(app: object, value: object) -> str:
-    """Return the form of a key that travels in headers."""
+def canonical_limit_key(app: object, value: object, *, new_call_of: str | None = None) -> str:
+    """Return the form of a key that travels in headers.
+
+    Args:
+        new_call_of: The task that is about to be sent with the key. A call that has been accepted may have any key.
+
+    Raises:
+        FlowError: If the key of a new call is too long.
+    """
     text = key_text(value)
+    if new_call_of is not None and len(text) > MAX_KEY_CHARS:
+        raise FlowError(
+            "FLOW-090",
+            f"the call's key has {len(text):,} characters, and the limit is {MAX_KEY_CHARS:,}. Nothing was sent.",
+            at=new_call_of,
+            fix="use an id or a digest as the key, instead of the content itself",
+        )
     # Headers are not encrypted, so they must not reveal an argument that is.
     is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(app) is None
     return text if is_readable else short_sha256_digest(text)
 
 
 def key_from_task_arguments(
-    task: BoundTask, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+    task: BoundTask, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, *, is_new: bool = False
 ) -> str:
     """Return the canonical value of the argument that the policy names as `key`.
 
@@ -139,6 +155,7 @@ def key_from_task_arguments(
 
     Args:
         args, kwargs: The arguments of the message, which a base class may change before the task receives them.
+        is_new: Whether the call has yet to be accepted, so that a key that is too long raises `FlowError`.
     """
     # A task that does not derive from `celeriac.Task` may lack the attribute.
     policy: Policy | None = getattr(task, "policy", None)
@@ -149,7 +166,7 @@ def key_from_task_arguments(
     if sources := possible_sources(task, policy.key, args, kwargs, policy.key_position):
         _warn_of_hidden_key(task.name, policy.key)
     if value is not OMITTED:
-        return canonical_limit_key(task.app, value)
+        return canonical_limit_key(task.app, value, new_call_of=task.name if is_new else None)
     if sources and policy.batch is not None:
         # The calls of one key are merged into a batch, which must not mix the task's real keys.
         return digest_of_arguments(sources)

@@ -132,9 +132,9 @@ def _set_key(call: Call) -> None:
     message = call.message
     key = call.options.pop("key", None)
     if key is not None:
-        message.key = canonical_limit_key(call.task.app, key)
+        message.key = canonical_limit_key(call.task.app, key, new_call_of=call.task.name)
     elif message.key is None and (policy_has_flow_control(call.policy) or message.after):
-        message.key = key_from_task_arguments(call.task, call.args, call.kwargs)
+        message.key = key_from_task_arguments(call.task, call.args, call.kwargs, is_new=True)
         call.has_derived_key = True
 
 
