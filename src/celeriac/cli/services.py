@@ -32,6 +32,7 @@ def recorder_command(project: Project) -> None:
     sets the log level.
     """
     import os
+    import signal
 
     with long_lived_objects():
         from celeriac.app.deployment.store_locations import record_stores
@@ -50,6 +51,7 @@ def recorder_command(project: Project) -> None:
         from celeriac.runtime import make_dead_letter_callback
         from celeriac.supervise.parent_link import notify_ready
         from celeriac.system.janitor import get_janitor
+        from celeriac.system.stopping import make_stop_signal_handler
         from celeriac.transports.registry import driver_of
         from celeriac.transports.settings import management_url_of
 
@@ -90,6 +92,8 @@ def recorder_command(project: Project) -> None:
         queues: Any = app.amqp.queues
         receiver = driver.create_receiver(app, SharedPublisher(app).publish_all, management_url_of(plan))
         receiver.start(lambda: list(queues.values()))
+        # A repeated SIGTERM must not end the process while it writes the last of the history.
+        signal.signal(signal.SIGTERM, make_stop_signal_handler(recorder.stop))
         recorder.run(on_ready=notify_ready_once_recording)
         chord_monitor.stop()
         monitor_thread.join(_TIMEOUT_S)
