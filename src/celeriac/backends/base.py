@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
@@ -37,7 +37,7 @@ from celeriac.message.links import with_stable_ids
 from celeriac.message.received import received_headers
 from celeriac.payloads import Note, payload_store_of
 from celeriac.payloads.results import reading_summaries, resolve_result, store_result
-from celeriac.redaction import MAX_TEXT_CHARS, shortened
+from celeriac.redaction import MAX_TEXT_CHARS, shell_quote, shortened
 from celeriac.system.deadlines import DeadlineExceeded, deadline, time_left_s
 from celeriac.system.pool_process import SLOT
 
@@ -541,6 +541,18 @@ def waiting_until(ends_at: float) -> Iterator[None]:
         if time.monotonic() < ends_at:
             raise
         raise ResultTimeoutError("The operation timed out.") from error
+
+
+def timeout_error(task_ids: Collection[str]) -> ResultTimeoutError:
+    """Return Celery's error for tasks that have not finished in time, with a note that says where to look."""
+    error = ResultTimeoutError("The operation timed out.")
+    if task_ids:
+        task_id = min(task_ids)
+        error.add_note(
+            f"Task {task_id} has no result yet. Is a worker running for its queue? `celeriac up` starts the "
+            f"workers, and `celeriac why {shell_quote(task_id)}` explains what the task is waiting for."
+        )
+    return error
 
 
 def observing_timeout(steps: Generator[T], timeout_s: float | None) -> Iterator[T]:

@@ -9,11 +9,10 @@ from typing import Any, Protocol
 
 from celery import states
 from celery.backends.base import SyncBackendMixin
-from celery.exceptions import TimeoutError  # noqa: A004 (Celery's own, which callers catch)
 from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
 
-from celeriac.backends.base import Payload, observing_timeout
+from celeriac.backends.base import Payload, observing_timeout, timeout_error
 from celeriac.compat.backends import Backend
 
 #: A task id and its result metadata.
@@ -163,7 +162,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
                 now = time.monotonic()
                 left_s = float("inf") if timeout is None else started_at + timeout - now
                 if left_s <= 0:
-                    raise TimeoutError("The operation timed out.")
+                    raise timeout_error(missing)
                 subscription.wait_for_change(
                     now - started_at, now - read_at, max_poll_pause_s(left_s, interval)
                 )

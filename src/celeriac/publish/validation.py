@@ -98,7 +98,7 @@ class ValidatingProducer(Producer):
             try:
                 prepared = super().encode(body, serializer)
             except EncodeError as error:
-                _refuse_if_too_deep(error, headers)
+                _explain_encode_error(error, headers)
                 raise
             _require_valid_task(headers, body, prepared)
         if compression:
@@ -143,7 +143,7 @@ def require_valid_task_before_protection(
     try:
         content_type, content_encoding, serialized = dumps(body, serializer)
     except EncodeError as error:
-        _refuse_if_too_deep(error, headers)
+        _explain_encode_error(error, headers)
         raise
     _require_valid_task(headers, body, (serialized, content_type, content_encoding))
     return serialized, content_type, content_encoding
@@ -177,11 +177,20 @@ def _require_valid_id(headers: dict[str, Any]) -> None:
             raise _malformed_task_error(headers, malformed) from malformed
 
 
-def _refuse_if_too_deep(error: EncodeError, headers: dict[str, Any]) -> None:
+def _explain_encode_error(error: EncodeError, headers: dict[str, Any]) -> None:
+    """Raise `Unsendable` for a body that is too deep. For an unsupported type, make kombu's own error readable."""
     if isinstance(error.__context__, RecursionError):
         raise _malformed_task_error(
             headers, MalformedTask("the body nests too deeply to be serialized")
         ) from None
+    if isinstance(error.__context__, TypeError):
+        # The serializer's frames appear twice in the traceback, and say nothing about the call.
+        error.__traceback__ = None
+        error.__suppress_context__ = True
+        error.add_note(
+            f"An argument of {str(headers.get('task') or 'a task')[:200]} cannot be serialized. Pass plain data "
+            "instead, such as str(path) for a path, or the id of a database row."
+        )
 
 
 def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:

@@ -80,6 +80,14 @@ def test_worker_startup_failure_shows_its_output(stage_on):
     assert "no_such_module" in caught.value.message
 
 
+def test_slow_worker_is_not_blamed_for_an_error(stage_on, monkeypatch):
+    session = stage_on()
+    monkeypatch.setattr("celeriac.onboarding.tutorial.processes._READY_TIMEOUT_S", 0.0)
+    with pytest.raises(TutorialError, match="is still starting") as caught:
+        session.ensure_worker("web")
+    assert "error" not in caught.value.fix
+
+
 @pytest.mark.full
 def test_retry_step_fails_if_the_task_is_not_retried(stage_on):
     """The step compares the service's call count with the records, so a false claim cannot pass."""

@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from celery import states
-from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 from redis import exceptions
 
+from celeriac.backends.base import timeout_error
 from celeriac.backends.buffer import BUFFER
 from celeriac.backends.redis.listener import listener_for
 from celeriac.backends.waiting import predecessor_ids
@@ -151,7 +151,7 @@ class ResultConsumer(redis_results.ResultConsumer):
                     if result.on_ready.ready:
                         return
                     if read_at >= ends_at:
-                        raise ResultTimeoutError("The operation timed out.")
+                        raise timeout_error(redis_results.task_ids_to_wait_for(result))
                     yield
             finally:
                 self.on_message = previous

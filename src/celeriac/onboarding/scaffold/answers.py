@@ -173,6 +173,11 @@ def validate_template_options(answers: TemplateOptions) -> TemplateOptions:
     return answers
 
 
+def template_named_by(name: str) -> str | None:
+    """Return the template that a project's name implies, such as "ml" for "worker-celery-ml"."""
+    return next((template for template in WORKER_TEMPLATES if name == _PREFIX + template), None)
+
+
 def _suggest_spelling_fix(word: str, known: Iterable[str]) -> str:
     known = list(known)
     close = closest_match(word, known)

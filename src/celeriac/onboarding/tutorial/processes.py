@@ -97,13 +97,21 @@ class TutorialProcess:
                 if b"ready" in received:
                     return
                 if not received:
+                    # A process closes its socket just before it exits.
+                    self.wait_for_exit(deadline)
                     break
             if not self.is_running:
                 break
-        state = "is not ready" if self.is_running else f"ended with {self._process.returncode}"
+        if self.is_running:
+            raise TutorialError(
+                "TUTOR-012",
+                f"{self.name} is still starting after {_READY_TIMEOUT_S:g}s; its last output:\n{self.output_tail()}",
+                at=str(self.log),
+                fix="this machine may be busy; stop other programs, and run the tutorial again",
+            )
         raise TutorialError(
             "TUTOR-012",
-            f"{self.name} {state}; its last output:\n{self.output_tail()}",
+            f"{self.name} ended with {self._process.returncode}; its last output:\n{self.output_tail()}",
             at=str(self.log),
             fix="fix the reported error; `celeriac check` validates the plan and its tasks",
         )

@@ -296,6 +296,13 @@ def test_command_creates_a_project_and_prints_the_next_steps(tmp_path):
     assert read_copier_answers_file(tmp_path / "worker-celery-sales")[0].broker == "redis"
 
 
+def test_name_that_is_a_templates_selects_it(tmp_path):
+    ended = new("worker-celery-ml", folder=tmp_path)
+    assert ended.returncode == 0, ended.stderr
+    assert read_copier_answers_file(tmp_path / "worker-celery-ml")[0].template == "ml"
+    assert "UP-030" in new("worker-celery-sales", folder=tmp_path).stderr
+
+
 @pytest.mark.parametrize("template", TEMPLATES)
 @pytest.mark.full
 @pytest.mark.slow
