@@ -72,7 +72,7 @@ def new_command(
     """Create a project in the directory NAME, with tasks, a plan, tests, a Dockerfile and CI.
 
     The directory must be empty or not exist yet. For the templates etl, ml and analytics, NAME must have the form
-    worker-celery-PURPOSE.
+    worker-celery-PURPOSE. If PURPOSE is one of these three, you can omit --template.
     """
     from celeriac.onboarding.scaffold import (
         TEMPLATES,
@@ -81,10 +81,12 @@ def new_command(
         generate_project_from_template,
         update_project_from_template,
     )
+    from celeriac.onboarding.scaffold.answers import template_named_by
 
     if updating:
         _print_file_changes(update_project_from_template(name, requirement))
         return
+    template = template or template_named_by(name.absolute().name)
     if template is None:
         raise CommandError(
             "UP-030",

@@ -58,6 +58,7 @@ from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.isolation import Isolation
 from celeriac.worker.placing import CallPlacer
 from celeriac.worker.postponing import Postponer
+from celeriac.worker.prefetch import SteadyQoS
 from celeriac.worker.refusing import LateCopy, PoisonMessage, RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
 from celeriac.worker.revoking import (
@@ -167,6 +168,8 @@ class Consumer(CeleryConsumer):
             # `worker_eta_task_limit` below the number of slots would only waste slots, because each task that had
             # an ETA would leave the counter one lower.
             qos.max_prefetch = None
+            if self.places_calls and self.prefetch_multiplier == 1:
+                qos = SteadyQoS(qos, lambda: self.initial_prefetch_count)
         self._qos = qos
 
     @property
