@@ -394,6 +394,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
     "rate.blind": (logging.ERROR, "the rate of {task} cannot be checked, so its runs wait: {error}"),
     "rate.unstored": (logging.WARNING, "could not store the {change} of {task}: {error}"),
     "limit.paused": (logging.WARNING, "{task} has paused the limit {limit} for {pause_s:g}s"),
+    "limit.uncounted": (
+        logging.WARNING,
+        "cannot count the blocked tasks of queue {queue}, so its max_length applies only to ready ones: {error}",
+    ),
     "limit.blind": (logging.ERROR, "cannot check the limits of {task}, so the task is deferred: {error}"),
     "unique.unended": (
         logging.WARNING,
@@ -603,6 +607,7 @@ _THROTTLED_EVENTS = frozenset(
         "sqs.not_copied",
         "pulse.unwritten",
         "unique.unended",
+        "limit.uncounted",
         "steps.waiting",
         "schedule.store_unavailable",
         "schedule.tables_unavailable",

@@ -27,6 +27,7 @@ from celeriac.message.arguments import position_of
 from celeriac.plan import Plan, Policy, policy_for
 from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.batching import split_into_batches
+from celeriac.publish.send import Send
 from celeriac.publish.shared import SharedPublisher
 from celeriac.runtime import effective_task_policy
 from celeriac.system.deadlines import call_with_timeout, time_left_s
@@ -142,7 +143,9 @@ class FlowContext:
         """Publish accepted tasks without admitting them again. Broker errors propagate, and nothing is spooled."""
         if messages:
             with self._publisher.locked_publisher() as publisher:
-                publisher.publish_batches_with_retries(split_into_batches(messages), True, {})
+                publisher.publish_batches_with_retries(
+                    split_into_batches(messages), Send(publisher.deadline_s)
+                )
 
     def ready_lists_of(self, messages: Sequence[TaskMessage]) -> list[str]:
         """Return the key to which each message is published, on a broker that can park tasks."""

@@ -500,7 +500,7 @@ def _check_order(history: History) -> Iterator[str]:
         return  # Later calls overtake one that waits for a deploy.
     for runs in _by_limit(history, by_tenant=scenario.has("batch"), until=_order_ends_at(history)):
         started = [call for run in runs for call in run.calls if call.runs[0] is run]
-        for route in ("direct", "outbox", "stock"):
+        for route in sorted({_ordered_route(history, call) or "" for call in started} - {""}):
             calls = [call for call in started if _ordered_route(history, call) == route]
             for first, second in itertools.pairwise(calls):
                 if first.number > second.number:
@@ -521,10 +521,12 @@ def _ordered_route(history: History, call: Call) -> str | None:
         if is_received_in_order and call.runs[0].started_at < history.first_fault_at:
             return "stock"
         return None
-    kinds = [strike.kind for strike in _strikes_during_send(history, call)]
-    is_single_failure = kinds in (["lost request"], ["lost reply"])
-    if kinds and not (is_single_failure and history.scenario.has("ordered")):
-        return None
+    if not history.scenario.has("ordered"):
+        return None if was_sent_during_fault(history, call) else "direct"
+    if history.scenario.has("spool") and history.faults:
+        # A spool keeps only the order of each process. Beats and commands stand for processes of their own.
+        return None if call.send.form in SENDERS else call.sender
+    # Whatever the faults, an ordered call is accepted with its place or not at all.
     return "direct"
 
 

@@ -422,6 +422,8 @@ class World:
         shown = ", ".join(each for each in details if each not in (None, "plain", "succeeds"))
         self.history.log(f"sends {' '.join(map(str, calls))} {send.task}({send.key}) {shown}")
         sender = self._member(DISTANT_SENDER if send.is_distant else "sender")
+        for each in calls:
+            each.sender = sender.process.name
         try:
             results = sender.call(lambda: self._publish(sender.node, calls))
         except Crashed:

@@ -194,6 +194,15 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
         is_shared_fairly = plan.limits.get(policy.limit or "", SharedLimit()).fair
         if problem := find_ordering_problem(policy):
             report.add(("tasks", glob, "ordered"), "PLAN-211", problem[0], fix=problem[1])
+        if policy.ordered and plan.sending.spool is not None:
+            report.add(
+                ("tasks", glob, "ordered"),
+                "PLAN-219",
+                "during an outage, the spool keeps these calls in order only within each process. "
+                "Calls from another or a restarted process can overtake them.",
+                fix="send them inside celeriac.outbox(), or remove [sending].spool so that such a send fails",
+                severity="warning",
+            )
         if is_shared_fairly and policy.key is None:
             report.add(
                 ("tasks", glob, "limit"),
