@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -12,11 +13,13 @@ from unittest.mock import patch
 
 import psycopg
 import pytest
+from celery import group
+from celery.exceptions import SoftTimeLimitExceeded
 from redis import Redis
 
 import celeriac
 from applications.inline_shop import MakeShop, Shop
-from celeriac import NotSent, Policy, Queue, send_many
+from celeriac import NotSent, Policy, Queue, Unique, send_many
 from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.errors import BrokerUnavailable, CoordinationUnavailable, QueueFull
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
@@ -24,7 +27,7 @@ from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
-from celeriac.publish import publisher
+from celeriac.publish import batching, publisher
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
@@ -472,6 +475,159 @@ def test_an_ordered_call_keeps_its_place_after_one_broken_connection(
     ids.append(shop.a.delay(2).id)
     assert shop.blocked() == ids[1:]
     assert len(take_all(shop.app)) == 1
+
+
+PLACING_REQUESTS = pytest.mark.parametrize(
+    ("route", "request_name"),
+    [("hand-off", "reserve_permits"), ("hand-off", "park_tasks"), ("transaction", "lock_gates")],
+)
+
+
+def store_outage(shop: Shop, request_name: str, **options: Any) -> Any:
+    return failing(type(shop.flow.store.permits), request_name, BROKEN_CONNECTION, **options)
+
+
+@PLACING_REQUESTS
+@pytest.mark.usefixtures("no_retries")
+def test_an_ordered_call_that_cannot_get_its_place_is_not_accepted(
+    make_shop: MakeShop, request_name: str
+) -> None:
+    shop = make_shop(ORDERED, ONE)
+    shop.a.delay(0)
+    shop.b.delay("first")
+    with store_outage(shop, request_name):
+        with pytest.raises(NotSent, match="needs its place in line") as raised:
+            shop.a.delay("refused")
+        unordered = shop.b.delay("accepted")
+    assert raised.value.sent_nothing == (request_name != "park_tasks")
+    later = shop.a.delay(1)
+    assert shop.blocked() == [later.id]
+    assert shop.take_queued()[2:] == [unordered.id]
+
+
+@PLACING_REQUESTS
+def test_an_ordered_call_waits_for_its_place_until_the_deadline(
+    make_shop: MakeShop, request_name: str
+) -> None:
+    shop = make_shop(ORDERED, sending=Sending(deadline=timedelta(minutes=1)))
+    shop.a.delay(0)
+    with store_outage(shop, request_name, spared=range(3, 9)):
+        shop.a.delay(1)
+    shop.a.delay(2)
+    assert steps(shop) == [[0], [1], [2]]
+
+
+@PLACING_REQUESTS
+@pytest.mark.usefixtures("no_retries")
+def test_ordered_calls_follow_those_that_their_process_has_spooled(
+    make_shop: MakeShop, request_name: str
+) -> None:
+    shop = make_shop(ORDERED, sending=Sending(spool=Spool()))
+    spool = open_spool(shop.plan)
+    sender = make_stored_message_sender(shop.app)
+    shop.a.delay(0)
+    with store_outage(shop, request_name):
+        shop.a.delay(1)
+        assert drain_spool(spool, sender) == 0
+    shop.a.delay(2)
+    shop.b.delay("plain")
+    assert drain_spool(spool, sender) == 2
+    shop.a.delay(3)
+    assert spool.stats().tasks == 0
+    assert steps(shop) == [[0, "plain"], [1], [2], [3]]
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+@pytest.mark.usefixtures("no_retries")
+def test_the_next_step_of_a_chain_waits_for_its_place(make_shop: MakeShop) -> None:
+    shop = make_shop(ORDERED)
+    (shop.b.si("first") | shop.a.si("next")).delay()
+    with store_outage(shop, "reserve_permits", spared=range(3, 9)):
+        assert shop.work(until=lambda: "next" in shop.ran) == ["first", "next"]
+    assert shop.take_dead_letters() == {}
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+@pytest.mark.usefixtures("no_retries")
+def test_an_ordered_call_by_name_is_not_accepted_while_its_key_cannot_be_found(make_shop: MakeShop) -> None:
+    shop = make_shop(tasks={"elsewhere": Policy(concurrency=1, ordered=True, key="account")})
+    with (
+        failing(shop.flow.context.lines, "load", BROKEN_CONNECTION),
+        pytest.raises(NotSent, match="its place"),
+    ):
+        shop.app.send_task("elsewhere", ["account"])
+    assert shop.take_queued() == []
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+def test_a_delayed_ordered_call_is_accepted_with_one_warning(
+    make_shop: MakeShop, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = make_shop(ORDERED)
+    with caplog.at_level(logging.WARNING), failing(shop.flow.context.lines, "join", BROKEN_CONNECTION):
+        send(shop, 2, countdown=3600)
+    assert caplog.text.count("was sent with a delay") == 1
+
+
+@pytest.mark.parametrize("policy", [ONE, ORDERED], ids=["limited", "ordered"])
+@pytest.mark.parametrize("has_run", [False, True])
+@pytest.mark.usefixtures("no_retries")
+def test_a_stored_call_that_is_published_again_does_not_hold_up_its_key(
+    make_shop: MakeShop, policy: Policy, has_run: bool
+) -> None:
+    shop = make_shop(policy, sending=Sending(spool=Spool()))
+    spool = open_spool(shop.plan)
+    sender = make_stored_message_sender(shop.app)
+    with patch.object(shop.flow.admission, "admit", lambda messages, _: spool.store_messages(messages)):
+        shop.a.delay(0)
+    with patch.object(spool, "remove"):
+        drain_spool(spool, sender)
+    ran = steps(shop) if has_run else []
+    assert drain_spool(spool, sender) == 1
+    shop.a.delay(1)
+    assert ran + steps(shop) == [[0], [1]]
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+def test_a_send_does_not_swallow_the_soft_time_limit(make_shop: MakeShop) -> None:
+    shop = make_shop(Policy(unique=Unique()), Policy(concurrency=1))
+    with (
+        failing(shop.flow.unique, "request_claim", SoftTimeLimitExceeded()),
+        pytest.raises(SoftTimeLimitExceeded),
+    ):
+        shop.a.delay(0)
+    shop.b.delay(0)
+    shop.b.delay(1)
+    with failing(shop.flow.context, "publish", SoftTimeLimitExceeded()), pytest.raises(SoftTimeLimitExceeded):
+        step(shop)
+
+
+@pytest.mark.parametrize("policy", [None, ONE], ids=["plain", "limited"])
+def test_a_group_that_can_never_fit_its_queue_is_refused_at_once(
+    make_shop: MakeShop, policy: Policy | None
+) -> None:
+    queues = {"small": Queue(max_length=2)}
+    shop = make_shop(policy, queues=queues, sending=Sending(deadline=timedelta(hours=1)))
+    with pytest.raises(QueueFull, match=r"can never take these 3 tasks.*max_length is 2"):
+        group(shop.a.s(number).set(queue="small") for number in range(3)).delay()
+    assert (take_all(shop.app, "small"), shop.blocked()) == ([], [])
+
+
+@pytest.mark.parametrize("route", ["script", "transaction"])
+def test_encoding_a_group_does_not_use_up_its_deadline(make_shop: MakeShop, broker_write: Any) -> None:
+    def convert_slowly(*args: Any) -> Any:
+        time.sleep(0.6)
+        return convert(*args)
+
+    convert = batching._to_channel_message
+    shop = make_shop(ONE, sending=Sending(deadline=timedelta(seconds=2)))
+    shop.a.delay(0)
+    with (
+        patch.object(batching, "_to_channel_message", convert_slowly),
+        failing(*broker_write, OUTAGE, spared=[1]),
+    ):
+        send_many([shop.a.s(number) for number in range(4)])
+    assert len(shop.blocked()) == 4
 
 
 @transaction_only

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from uuid import uuid4
 
 from celeriac.coordination.permits import make_second_ticket_for_task, task_id_of_ticket
@@ -9,6 +10,7 @@ from celeriac.flow.key_names import digest_if_too_long
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry, needs_call_name
 from celeriac.message.codec import decode_record, encode_record
+from celeriac.plan import Policy
 
 
 def permit_ticket_of_task_id(task_id: str) -> str:
@@ -29,6 +31,16 @@ def assign_own_ticket(message: TaskMessage, unique: str) -> None:
     # An id that looks like an alias cannot have one.
     if task_id_of_ticket(default) == default:
         message.ticket = make_second_ticket_for_task(default, unique)
+
+
+def needs_place(policy: Policy, message: TaskMessage) -> bool:
+    """Return whether a message is an `ordered` call that may only be accepted together with its place in line.
+
+    A call that has been accepted before has its turn, and one that waits for a time or a task joins its line later.
+    """
+    if not policy.ordered or message.key is None or message.is_repeat:
+        return False
+    return not message.after and message.due_at <= time.time()
 
 
 def has_foreign_ticket(message: TaskMessage) -> bool:

@@ -35,24 +35,37 @@ class StoreTimeoutRunner:
         self._timeout_s = timeout_s
         self._is_file = is_file
         self._has_deadlines = has_deadlines
-        self._skip_until = self._connected_until = 0.0
+        self._skip_until = 0.0
+        self._connected_until = 0.0
+        self._last_timeout = _timeout_error(timeout_s)
 
     @property
     def is_skipping(self) -> bool:
         """Whether a recent timeout makes `run` fail without trying."""
         return time.monotonic() < self._skip_until
 
-    def run(self, operation: Callable[[], T], give_up_at: float = math.inf, messages: int = 1) -> T:
-        """Return the result of an operation that must end by the monotonic time `give_up_at`.
+    def run(
+        self,
+        operation: Callable[[], T],
+        left_s: float = math.inf,
+        messages: int = 1,
+        *,
+        may_skip: bool = True,
+    ) -> T:
+        """Return the result of an operation that must end within `left_s`.
+
+        Args:
+            may_skip: False to try even after a recent timeout, because the caller cannot do without the store.
 
         Raises:
             CoordinationUnavailable: After a timeout. The operation may still take effect.
         """
-        if self.is_skipping:
-            raise _timeout_error(self._timeout_s)
+        if may_skip and self.is_skipping:
+            raise self._last_timeout.with_traceback(None)
         started_at = time.monotonic()
-        timeout_s = min(self._timeout_s * (1 + messages // 100), give_up_at - started_at)
-        timeout_s = max(timeout_s, self._timeout_s * _MIN_SHARE) + size_allowance_s()
+        shortest_s = self._timeout_s * _MIN_SHARE
+        timeout_s = min(self._timeout_s * (1 + messages // 100), left_s)
+        timeout_s = max(timeout_s, shortest_s) + size_allowance_s()
         try:
             if self._is_file or started_at < self._connected_until:
                 with deadline(timeout_s):
@@ -61,11 +74,16 @@ class StoreTimeoutRunner:
                 result = call_with_timeout(operation, timeout_s)
         except (DeadlineExceeded, CoordinationUnavailable) as error:
             self._connected_until = 0.0
-            if time.monotonic() - started_at >= 0.9 * min(timeout_s, LOCK_WAIT_S):
+            failure = error if isinstance(error, CoordinationUnavailable) else _timeout_error(timeout_s)
+            was_silent = time.monotonic() - started_at >= 0.9 * min(timeout_s, LOCK_WAIT_S)
+            # If other steps have used up the deadline, even a healthy store may need longer than what remains.
+            if was_silent and left_s > shortest_s:
                 self._skip_until = time.monotonic() + _SKIP_S
-            if isinstance(error, CoordinationUnavailable):
+                self._last_timeout = failure
+            if failure is error:
                 raise
-            raise _timeout_error(timeout_s) from None
+            raise failure from None
+        self._skip_until = 0.0
         if self._has_deadlines:
             self._connected_until = started_at + _CONNECTED_S
         return result

@@ -6,22 +6,20 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from uuid import uuid4
 
 from celeriac.errors import CeleriacError, QueueFull
 from celeriac.message import TaskMessage
 from celeriac.message.keys import noting_keys
-from celeriac.publish.errors import PartlySent
+from celeriac.publish.batching import split_into_batches
+from celeriac.publish.errors import NotSent, PartlySent
 from celeriac.publish.fallback import UnsentMessageHandler
+from celeriac.publish.send import Send
 
-#: A deadline covers three timeouts of the connection: the first attempt's reply, a reconnect, and the retry's reply.
-ATTEMPTS_PER_DEADLINE = 3
+T = TypeVar("T")
 #: Brings the key of the call that is being sent up to date with its message, before that is claimed and encoded.
 UPDATE_KEY: ContextVar[Callable[[TaskMessage], None] | None] = ContextVar("celeriac-update-key", default=None)
-#: Whether the messages that are being sent stay in the outbox after an error. An `ordered` one then waits there while
-#: the coordination store is unavailable, instead of going to the broker without a place in line.
-CAN_WAIT = ContextVar("celeriac-can-wait", default=False)
 
 
 class CallMerged(Exception):
@@ -54,7 +52,7 @@ class HeldCall:
         original: TaskMessage,
         signalled: dict[str, Any],
         merged: CallMerged,
-        encode: Callable[[TaskMessage], None],
+        encode: Callable[[TaskMessage, Send], None],
     ) -> None:
         self._original = original
         self._signalled = TaskMessage(headers=signalled)
@@ -72,16 +70,16 @@ class HeldCall:
         message.change_id(str(uuid4()))
         message.place = place
 
-    def encode(self, message: TaskMessage) -> None:
+    def encode(self, message: TaskMessage, send: Send) -> None:
         """Encode the message after `reset` and a new claim, and give the caller its task's id."""
-        self._encode(message)
+        self._encode(message, send)
         self._signalled.merged_into = self._merged.task_id = message.id
         if self._merged.result is not None:
             self._merged.result.id = message.id
 
 
 class Admission(Protocol):
-    """Flow control, for messages that have a `key` or go to a bounded queue. Deadlines are monotonic times.
+    """Flow control, for messages that have a `key` or go to a bounded queue.
 
     Attributes:
         bounded_queues: The queues that have a `max_length`.
@@ -90,7 +88,7 @@ class Admission(Protocol):
     bounded_queues: frozenset[str]
 
     def claim(
-        self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, give_up_at: float
+        self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, send: Send
     ) -> CallMerged | None:
         """Complete a message's headers and claim it if it is unique, before it is encoded.
 
@@ -102,33 +100,41 @@ class Admission(Protocol):
             become one of that task, and must still be sent.
         """
 
-    def has_blocked_tasks(self, messages: Sequence[TaskMessage], give_up_at: float) -> bool:
+    def has_blocked_tasks(self, messages: Sequence[TaskMessage], send: Send) -> bool:
         """Return whether the messages' bounded queue has blocked tasks. If so, even plain ones must be admitted."""
 
     def admit(self, messages: Sequence[TaskMessage], publication: Publication) -> None:
         """Publish the messages that may run, and store the others. After an error, nothing unsent is left behind."""
 
-    def release(self, messages: Sequence[TaskMessage], give_up_at: float) -> None:
+    def release(self, messages: Sequence[TaskMessage], send: Send) -> None:
         """Undo `claim` for calls that will not be sent."""
 
 
+class MessageSender(Protocol):
+    """What flow control needs of a `Publisher`."""
+
+    fallback: UnsentMessageHandler
+
+    def publish_batches_with_retries(self, waiting: list[list[TaskMessage]], send: Send) -> None: ...
+
+    def place_with_retries(
+        self, messages: Sequence[TaskMessage], send: Send, request: Callable[[], None]
+    ) -> None: ...
+
+    def read_with_retries(self, task: str, read: Callable[[Send], None]) -> None: ...
+
+
+def is_subject_to_max_length(message: TaskMessage) -> bool:
+    """Return whether a message is a new task, which a full queue may refuse."""
+    return message.is_task and not (message.is_hand_off or message.is_repeat or message.is_dead_letter)
+
+
 class Publication:
-    """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted.
+    """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted."""
 
-    Args:
-        publish: Publishes messages. Its second argument is whether another store may already have accepted them.
-        give_up_at: The send's deadline, on the monotonic clock.
-    """
-
-    def __init__(
-        self,
-        publish: Callable[[Sequence[TaskMessage], bool], None],
-        fallback: UnsentMessageHandler,
-        give_up_at: float,
-    ) -> None:
-        self._publish = publish
-        self._fallback = fallback
-        self.give_up_at = give_up_at
+    def __init__(self, sender: MessageSender, send: Send) -> None:
+        self._sender = sender
+        self.send = send
         self._accepted: list[str] = []
         self._in_doubt: list[str] = []
         self._untaken: list[TaskMessage] = []
@@ -146,10 +152,11 @@ class Publication:
 
     def publish(self, messages: Sequence[TaskMessage], *, in_doubt: bool = False) -> None:
         """Publish messages. `in_doubt` means that another store may already have accepted them."""
+        self.send.in_doubt = in_doubt
         try:
             # Their keys must outlast that copy, however long it waits.
             with noting_keys("") if in_doubt else nullcontext():
-                self._publish(messages, in_doubt)
+                self._sender.publish_batches_with_retries(split_into_batches(messages), self.send)
         except PartlySent as error:
             sent = set(error.sent)
             self.accept([message for message in messages if message.id in sent])
@@ -162,6 +169,32 @@ class Publication:
             raise
         self.accept(messages)
 
+    def follow_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:
+        """Spool ordered calls if this process's earlier ones are still there, and return whether it has."""
+        is_spooled = self._sender.fallback.store_behind_spooled_calls(messages)
+        if is_spooled:
+            self.accept(messages)
+        return is_spooled
+
+    def place(self, messages: Sequence[TaskMessage], request: Callable[[], T]) -> T | None:
+        """Return the result of the `request` that gives ordered calls their places, or None if they were spooled.
+
+        Raises:
+            NotSent: If the coordination store stays unavailable until the deadline.
+        """
+        results: list[T] = []
+        self.send.in_doubt = False
+        try:
+            self._sender.place_with_retries(messages, self.send, lambda: results.append(request()))
+        except Exception as error:
+            if self._accepted and isinstance(error, NotSent) and not error.sent_nothing:
+                self._in_doubt += (message.id for message in messages)
+            raise
+        if results:
+            return results[0]
+        self.accept(messages)
+        return None
+
     @contextmanager
     def doubting(self, message: TaskMessage) -> Iterator[None]:
         """If the block raises, report a message as one that a store may have accepted."""
@@ -173,7 +206,7 @@ class Publication:
 
     def handle_full_queue(self, error: QueueFull, messages: Sequence[TaskMessage]) -> Sequence[TaskMessage]:
         """Spool the messages for a full queue and return the others, or raise the error."""
-        remaining = self._fallback.on_queue_full(error, error.queue, sent=[], left=[messages])
+        remaining = self._sender.fallback.on_queue_full(error, error.queue, sent=[], left=[messages])
         self.accept([message for message in messages if message.queue == error.queue])
         return remaining
 

@@ -229,7 +229,7 @@ class TaskMessageSender:
         `options` holds the other options of Celery's sender, and unknown ones become properties.
         """
         extra_headers = options.get("headers") or {}
-        key = self._key_of_named_call(name, message, extra_headers)
+        key = self._key_of_named_call(producer, name, message, extra_headers)
         if key is not None:
             keyed = TaskMessage(headers=dict(extra_headers))
             keyed.key = key
@@ -322,7 +322,7 @@ class TaskMessageSender:
             **properties,
         )
 
-    def _key_of_named_call(self, name: str, message: Any, given: dict[str, Any]) -> str | None:
+    def _key_of_named_call(self, producer: Any, name: str, message: Any, given: dict[str, Any]) -> str | None:
         """Return the key that gives a call of `send_task` its place in line, if it needs one."""
         headers, _, body, _ = message
         # Any other body is forwarded, or belongs to protocol 1.
@@ -333,7 +333,8 @@ class TaskMessageSender:
             return None
         args, kwargs, canvas = body
         is_awaited = any((canvas or {}).values()) or wire.has_caller(given)
-        return flow.admission.key_of_named_call(name, args, kwargs, is_awaited=is_awaited)
+        sender = producer if isinstance(producer, Publisher) else None
+        return flow.admission.key_of_named_call(name, args, kwargs, sender, is_awaited=is_awaited)
 
     def _belongs_in_pool(self, producer: Any, headers: dict[str, Any]) -> bool:
         """Return whether a scheduled or limited task comes with a producer that only stands for the app's broker.

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
 from kombu.exceptions import OperationalError
 
 from celeriac.message import TaskMessage
-from celeriac.system.deadlines import LARGE_BYTES, allow_for_size
+from celeriac.system.deadlines import LARGE_BYTES, allow_for_size, discount_own_work
 from celeriac.transports.confirmed import (
     has_publisher_confirms,
     publish_and_await_confirms,
@@ -61,33 +62,37 @@ def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callab
     Raises:
         PartlyRejected: If the broker accepted only some of the messages.
     """
-    if (size := body_bytes(messages)) > LARGE_BYTES:
-        with allow_for_size(size):
-            _publish_messages(channel, messages, declare)
-    else:
+    if channel.connection is None:
+        # RabbitMQ closes the connection after an invalid message. This error makes the publisher reconnect.
+        raise OperationalError("the broker has closed the connection")
+    if len(messages) == 1 and len(messages[0].body) <= LARGE_BYTES:
+        _publish_single_message(channel, messages[0], declare)
+        return
+    with allow_for_size(body_bytes(messages)):
         _publish_messages(channel, messages, declare)
 
 
 def _publish_messages(
     channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]
 ) -> None:
-    if channel.connection is None:
-        # RabbitMQ closes the connection after an invalid message. This error makes the publisher reconnect.
-        raise OperationalError("the broker has closed the connection")
     if len(messages) == 1:
         _publish_single_message(channel, messages[0], declare)
         return
     for entity in {id(entity): entity for message in messages for entity in message.declare}.values():
         declare(channel, entity)
+    started_at = time.monotonic()
     routed_messages = list(_pair_messages_with_publish_arguments(channel, messages))
+    discount_own_work(started_at)
     if has_publisher_confirms(channel):
         publish_and_await_confirms(channel, routed_messages)
         return
     if isinstance(channel, BatchingChannel) and channel.supports_batch_publish:
         batch = channel.create_publish_batch(max_size=len(messages) + 1)
         try:
+            started_at = time.monotonic()
             for message, arguments in routed_messages:
                 batch.publish(message, **arguments)
+            discount_own_work(started_at)
             batch.flush()
         finally:
             batch.close()

@@ -1,4 +1,4 @@
-"""Makes a running task wait until the broker accepts the messages that continue it.
+"""Makes a running task wait until the messages that continue it are accepted, and have their places if ordered.
 
 These are its retry, its deferral, its replacement, and whatever is sent after its function has returned: callbacks, the
 next step of its chain and the body of its chord. Giving up would mean running the function again, or losing the rest of
@@ -20,7 +20,8 @@ from celery.exceptions import Reject
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
 from celeriac.message import TaskMessage
-from celeriac.publish.fallback import SpoolOrRaiseFallback
+from celeriac.publish.fallback import SpoolOrRaiseFallback, UnsentMessageHandler
+from celeriac.publish.send import Send
 from celeriac.system.backoff import Backoff
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
@@ -75,10 +76,9 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
 
 
 class _Refused(Exception):
-    def __init__(self, error: Exception, left: Sequence[Sequence[TaskMessage]], *, in_doubt: bool) -> None:
+    def __init__(self, error: Exception, left: Sequence[Sequence[TaskMessage]]) -> None:
         self.unsent = [message for batch in left for message in batch]
         self.error = error
-        self.in_doubt = in_doubt
 
 
 class Continuation:
@@ -98,23 +98,23 @@ class Continuation:
         self._detour = detour
         self._is_waiting = False
 
-    def send(self, attempt: Callable[[bool], None]) -> None:
-        """Call `attempt` until it has sent everything. Its argument is whether a batch is in doubt."""
+    def run(self, send: Send, try_until_deadline: Callable[[UnsentMessageHandler], None]) -> None:
+        """Call `try_until_deadline` with this handler, each time with a new deadline, until it has succeeded."""
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
-        in_doubt = False
+        send.retry = True
         token = ON_BLOCKED.set(self._start_waiting)
         try:
             with SLOT.pausing_time_limits():
                 while True:
                     is_last = SLOT.is_worker_draining and current_task().acks_late
+                    send.restart()
                     try:
-                        return attempt(in_doubt)
+                        return try_until_deadline(self)
                     except _Refused as refusal:
                         if is_last:
                             raise Reject("the worker is stopping", requeue=True) from refusal.error
                         if self._rescue(refusal):
                             return None
-                        in_doubt = refusal.in_doubt
                         self._start_waiting(refusal.error)
                     time.sleep(backoff.next_delay_s())
         finally:
@@ -139,10 +139,11 @@ class Continuation:
     def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
         return self._fallback.store_instead_of_publishing(messages)
 
-    def handle_unsent(
-        self, error: Exception, *, left: Sequence[Sequence[TaskMessage]], in_doubt: bool, **_: Any
-    ) -> NoReturn:
-        raise _Refused(error, left, in_doubt=in_doubt)
+    def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:
+        return self._fallback.store_behind_spooled_calls(messages)
+
+    def handle_unsent(self, error: Exception, *, left: Sequence[Sequence[TaskMessage]], **_: Any) -> NoReturn:
+        raise _Refused(error, left)
 
     def on_queue_full(
         self, error: Exception, queue: str, *, left: Sequence[Sequence[TaskMessage]], **_: Any
@@ -153,4 +154,4 @@ class Continuation:
                 if not message.exchange and (route := detour(message.queue)) is not None:
                     message.exchange, message.routing_key = route
                     message.declare = ()
-        raise _Refused(error, left, in_doubt=False)
+        raise _Refused(error, left)

@@ -19,7 +19,7 @@ from celeriac.plan import matching_task_pattern
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.errors import NotSent
-from celeriac.publish.publisher import Publisher
+from celeriac.publish.publisher import Publisher, is_admitted
 from celeriac.publish.shared import RaisingFallback, create_publishing_connection
 from celeriac.publish.spool import Spool, SpoolRecord
 from celeriac.runtime import flow_of, max_length_of, sending_settings
@@ -82,8 +82,21 @@ class StoredMessageSender:
                 # The coordination store recognizes a call that is parked again by this key.
                 if not self.is_sequential(message.name):
                     message.once = None
+        elif not _may_have_been_published(batch):
+            batch = self._without_published_calls(batch)
         self._publisher.send_stored_messages(batch)
         self.sent_count += 1
+
+    def _without_published_calls(self, batch: Sequence[TaskMessage]) -> Sequence[TaskMessage]:
+        """Omit the limited calls that a process has published before it could delete their records.
+
+        The broker would discard such a copy, and the reservation that was made for it would hold up its key.
+        """
+        keys = keys_of([message for message in batch if message.key is not None], wire.SEND_ONCE)
+        if not keys:
+            return batch
+        used = {key for _, key in self._publisher.find_used_keys(keys)}
+        return [message for message in batch if message.once not in used]
 
     def is_sequential(self, task: str) -> bool:
         """Return whether the calls of a task belong to sequences."""
@@ -126,10 +139,11 @@ def drain_spool(spool: Spool, send: StoredMessageSender) -> int:
     drained = 0
     with spool.try_acquire_drain_lock() as has_lock:
         full: set[str] = set()
+        halted: set[CallSequence] = set()
         last = 0
         while has_lock and (records := spool.pending_records(last, _BATCH_SIZE)):
             last = records[-1].number
-            deleted = publish_and_delete_records(spool, send, records, full)
+            deleted = publish_and_delete_records(spool, send, records, full, halted)
             send.release_keys(deleted)
             drained += sum(record.tasks for record, _ in deleted)
     return drained
@@ -140,13 +154,14 @@ def publish_and_delete_records(
     send: StoredMessageSender,
     records: Sequence[SpoolRecord],
     full: set[str],
+    halted: set[CallSequence],
     should_stop: Callable[[], bool] = bool,
 ) -> list[DecodedRecord]:
     """Publish records, delete them from their store, and return the deleted records.
 
     If a queue has room for only some of a record's tasks, only those are deleted and returned.
     Records for the queues in `full` are skipped, and queues that turn out to be full are added to it.
-    A record that follows an unsent one of its sequence is skipped too.
+    So are the records of the sequences in `halted`, to which those of an unsent record are added.
     If records are sent one by one, the rest is skipped once `should_stop` returns True.
 
     Raises:
@@ -158,16 +173,12 @@ def publish_and_delete_records(
             readable.append((record, decode_record(record.payload)))
         except UnreadableRecord as unreadable:
             store.quarantine(record.number, str(unreadable))
-    # The broker recognizes an unconfirmed send by its original batch, so such a record must be sent alone.
-    combinable = [(record, batch) for record, batch in readable if not _may_have_been_published(batch)]
-    # RabbitMQ can accept part of a batch, and that part would then be sent twice.
-    if send.takes_once and len(combinable) == len(readable) and not full:
+    if not (full or halted) and _can_combine(send, [batch for _, batch in readable]):
         with suppress(_CombinedBatchRejected):
-            _send_combined_batch(send, [message for _, batch in combinable for message in batch])
-            store.remove([record.number for record, _ in combinable])
-            return combinable
+            _send_combined_batch(send, [message for _, batch in readable for message in batch])
+            store.remove([record.number for record, _ in readable])
+            return readable
     deleted = []
-    halted: set[CallSequence] = set()
     for record, batch in readable:
         if should_stop():
             break
@@ -180,6 +191,19 @@ def publish_and_delete_records(
         elif sent:
             deleted.append((record._replace(tasks=len(sent)), sent))
     return deleted
+
+
+def _can_combine(send: StoredMessageSender, batches: Sequence[Sequence[TaskMessage]]) -> bool:
+    # RabbitMQ can accept part of a batch, and that part would then be sent twice.
+    if not send.takes_once:
+        return False
+    # The broker recognizes an unconfirmed send by its original batch, so such a record must be sent alone.
+    if any(map(_may_have_been_published, batches)):
+        return False
+    # A batch is admitted as a whole or not at all.
+    unadmitted = [batch for batch in batches if not is_admitted(batch)]
+    needs_admission = any(message.key is not None for batch in unadmitted for message in batch)
+    return not needs_admission or len(unadmitted) == len(batches)
 
 
 class _CombinedBatchRejected(Exception):
@@ -257,6 +281,8 @@ class _RaiseOutageFallback(RaisingFallback):
     """The publisher's fallback for messages that are already stored, and stay stored if sending fails."""
 
     def handle_unsent(self, error: Exception, **_: Any) -> NoReturn:
+        if isinstance(error, CoordinationError):  # Other calls can still be published.
+            raise error
         raise BrokerOutage(str(error)) from error
 
     def on_queue_full(self, error: Exception, *_: Any, **__: Any) -> NoReturn:

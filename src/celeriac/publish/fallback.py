@@ -1,8 +1,10 @@
-"""Handling of messages that the broker does not accept: they are spooled, or a coded error is raised."""
+"""Handling of messages that the broker refuses or the store cannot place: they are spooled, or an error is raised."""
 
 from __future__ import annotations
 
+import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -11,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from celery.canvas import maybe_signature
 
 from celeriac.compat.sending import follows_from_a_task
-from celeriac.errors import CeleriacError
+from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_retry
 from celeriac.publish.batching import body_bytes
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
 from celeriac.publish.spool import Spool
-from celeriac.runtime import overflow_actions_by_queue
+from celeriac.runtime import flow_of, overflow_actions_by_queue
 from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.units import format_names
 
@@ -30,6 +32,7 @@ _BYPASS_S = 2.0
 #: The maximum number of task ids in an error message.
 _MAX_NAMED_TASKS = 3
 _IN_DOUBT = "The broker did not reply, so it may have taken them anyway."
+_STORE_IN_DOUBT = "The store did not reply, so it may have taken them anyway."
 
 
 #: Spools messages for a reason, and returns whether that has succeeded.
@@ -56,6 +59,10 @@ class UnsentMessageHandler(Protocol):
         `sent` has the messages that the broker accepted, and `left` the remaining batches. The first of those may
         have been stored without a confirmation.
         """
+        ...
+
+    def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:
+        """Spool ordered calls that would overtake this process's spooled ones. Return False to send them."""
         ...
 
     def on_queue_full(
@@ -116,6 +123,9 @@ class SpoolOrRaiseFallback:
         self.spool = spool
         self._broker_deduplicates = takes_once
         self._bypass_until = 0.0
+        #: The numbers of the records in which this process has spooled ordered calls that have no place yet.
+        self._unplaced_records: deque[int] = deque()
+        self._unplaced_lock = threading.Lock()
 
     def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
@@ -128,6 +138,27 @@ class SpoolOrRaiseFallback:
             return self._try_to_spool([messages], "the broker is away")
         except NotSent:
             return False  # The broker may be back. If it is not, `handle_unsent` reports the spool's error.
+
+    def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:
+        """Spool ordered calls that would overtake this process's spooled ones. Return False to send them."""
+        if not self._has_unplaced_records():
+            return False
+        return self._try_to_spool([messages], "earlier ordered calls are in the spool")
+
+    def _has_unplaced_records(self) -> bool:
+        numbers = self._unplaced_records
+        if self.spool is None:
+            return False
+        with self._unplaced_lock:
+            while numbers:
+                pending = self.spool.pending_records(after=numbers[0] - 1, limit=1)
+                if not pending:
+                    numbers.clear()
+                elif pending[0].number == numbers[0]:
+                    return True
+                while numbers and numbers[0] < pending[0].number:
+                    numbers.popleft()
+        return False
 
     def mark_broker_recovered(self) -> None:
         """Resume publishing directly, because the broker has recovered."""
@@ -155,7 +186,8 @@ class SpoolOrRaiseFallback:
         """
         with self._reporting_progress(sent, left, in_doubt, spooled_batches=len(left)):
             if self._try_to_spool(left, str(error)):
-                self._bypass_until = time.monotonic() + _BYPASS_S
+                if not isinstance(error, CoordinationError):
+                    self._bypass_until = time.monotonic() + _BYPASS_S
                 return
         unsent = [message for batch in left for message in batch]
         if not any(message.is_task for message in unsent):
@@ -198,12 +230,21 @@ class SpoolOrRaiseFallback:
             return False
         messages = [message for batch in left for message in batch]
         # Other brokers can accept part of a batch, so spool their messages separately to avoid duplicates.
-        self.spool.store_messages(
-            *(left if self._broker_deduplicates else ([message] for message in messages))
-        )
+        records = left
+        if not self._broker_deduplicates:
+            records = [[message] for message in messages]
+        with self._unplaced_lock:
+            numbers = self.spool.store_messages(*records)
+            for number, record in zip(numbers, records, strict=True):
+                if any(map(self._is_unplaced, record)):
+                    self._unplaced_records.append(number)
         for message in messages:
             emit("tasks", "send.spooled", task_id=message.id, queue=message.queue, why=why)
         return True
+
+    def _is_unplaced(self, message: TaskMessage) -> bool:
+        flow = flow_of(self._app)
+        return flow is not None and flow.admission.needs_place(message) and not message.reserved
 
     @contextmanager
     def _reporting_progress(
@@ -251,6 +292,8 @@ class SpoolOrRaiseFallback:
         if in_doubt and (size := body_bytes(left[0])) > LARGE_BYTES:
             reason += f", while sending {size / 2**20:.1f} MiB"
             fix += "; if it is only slow, raise [sending].deadline or send smaller arguments"
+        if not sent and isinstance(error, CoordinationError):
+            return unplaced_error(_format_task_names_and_ids(unsent), error, in_doubt=in_doubt)
         if not sent:
             ending = _IN_DOUBT if in_doubt else "Nothing was sent."
             not_sent = NotSent(
@@ -290,6 +333,19 @@ class SpoolOrRaiseFallback:
                 raise failure
             except PartlySent:
                 self._app.backend.chord_error_from_stack(body, failure)
+
+
+def unplaced_error(calls: str, outage: CoordinationError, *, in_doubt: bool = False) -> NotSent:
+    """Return the error for ordered calls that could not get their places before the deadline."""
+    not_sent = NotSent(
+        "SEND-028",
+        f"{calls} cannot be sent, because an ordered call needs its place in line: {outage.summary}.",
+        at=outage.at,
+        fix="check that the coordination store is running and reachable; "
+        "celeriac.outbox() would keep the calls in order during an outage",
+    ).ending_with(_STORE_IN_DOUBT if in_doubt else "Nothing was sent.")
+    not_sent.sent_nothing = not in_doubt
+    return not_sent
 
 
 def is_new_task_message(message: TaskMessage) -> bool:

@@ -14,8 +14,8 @@ from kombu.exceptions import LimitExceeded
 
 from celeriac.compat.celery import is_called_while_sending_group
 from celeriac.compat.kombu import FixedSizeProducerPool
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.publisher import COLLECTING, Publisher
+from celeriac.publish.send import ATTEMPTS_PER_DEADLINE
 from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked
 
 
@@ -104,18 +104,17 @@ class ProducerPool(FixedSizeProducerPool):
             if timeout_s <= self._max_wait_s:
                 raise LimitExceeded(self.limit)
             producer = self.create_producer()
-            producer.is_overflow = True
+            producer.begin_send().has_connection = False
             # kombu's pools also replace this method.
             producer.release = producer.connection.release  # type: ignore[method-assign]
-        producer.waited_s = time.monotonic() - started_at
+        producer.begin_send().left_s -= time.monotonic() - started_at
         return producer
 
     def release(self, resource: Any) -> None:
         reset_if_forked()
         # A producer that was in use during a fork belongs to the parent.
         if getattr(resource, "pool", self) is self:
-            resource.waited_s = 0.0
-            resource.is_overflow = False
+            resource.begun_send = None
             super().release(resource)
 
     def close_resource(self, resource: Any) -> None:

@@ -2,27 +2,31 @@
 
 It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
 connection until the deadline. After that, its `UnsentMessageHandler` spools the messages or raises an error. A send has
-one deadline, which includes its wait for a pooled connection and its requests to the coordination store. Only the
-messages that continue a running task have none: see `continuations`.
+one deadline, which includes its wait for a pooled connection and its requests to the coordination store: see `Send`.
+Only the messages that continue a running task have none: see `continuations`.
 """
 
 from __future__ import annotations
 
-import random
 import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, field
 from functools import cache, partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
+from celery.exceptions import SoftTimeLimitExceeded
 from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
 from celeriac.compat.kombu import PublishRelay, is_wrapped
-from celeriac.errors import BrokerUnavailable, QueueFull, SendingError
+from celeriac.compat.sending import follows_from_a_task
+from celeriac.errors import BrokerUnavailable, CoordinationError, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry
 from celeriac.message.codec import ForwardedBody
@@ -30,12 +34,12 @@ from celeriac.message.keys import IdempotencyKey, note_published
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import (
-    ATTEMPTS_PER_DEADLINE,
     UPDATE_KEY,
     Admission,
     CallMerged,
     HeldCall,
     Publication,
+    is_subject_to_max_length,
 )
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
 from celeriac.publish.continuations import Continuation, find_continued_request
@@ -44,17 +48,20 @@ from celeriac.publish.fallback import (
     SpoolOrRaiseFallback,
     UnsentMessageHandler,
     is_in_outbox_block,
+    unplaced_error,
 )
 from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.naming import name_call
+from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, MIN_PAUSE_S, Send
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
-from celeriac.runtime import flow_of, keep_keys_s
+from celeriac.runtime import flow_of, keep_keys_s, max_length_of, overflow_actions_by_queue
 from celeriac.security import message_guard_of
-from celeriac.system.deadlines import deadline, time_left_s, transfer_time_s
+from celeriac.system.deadlines import deadline, transfer_time_s, waiting_clock
 from celeriac.transports.confirmed import PartlyRejected
 from celeriac.transports.driver import DeduplicatingChannel
 from celeriac.transports.host_clock import clock_offset, stamp_sender_clock
 from celeriac.transports.registry import driver_of, measure_clock_offset
+from celeriac.transports.sending import queue_too_small_error
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -63,11 +70,36 @@ if TYPE_CHECKING:
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
 #: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
 _DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
-#: The minimum retry delay. kombu's policy starts with none, which would overload a failing server.
-_PAUSE_S = 0.05
 #: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
 _MIN_ATTEMPT_SHARE = 0.1
 _KEYS_PER_REQUEST = 1000
+
+
+@dataclass
+class _Collection:
+    """The tasks of an open `collect_batch` block.
+
+    Attributes:
+        first_left_s: The time that the send had when the block began. Each task has that much for its claim.
+        limited_ids: The ids of the messages that are under flow control.
+        merged_callbacks: The `done` callbacks of the calls that were merged into other tasks.
+    """
+
+    send: Send
+    first_left_s: float
+    messages: list[TaskMessage] = field(default_factory=list)
+    limited_ids: set[str] = field(default_factory=set)
+    merged_callbacks: list[OnPublished] = field(default_factory=list)
+
+    @contextmanager
+    def preparing_task(self) -> Iterator[Send]:
+        """Yield the deadline for one task's own requests. Only the slowest task counts against the batch."""
+        send = copy(self.send)
+        send.left_s = self.first_left_s
+        try:
+            yield send
+        finally:
+            self.send.left_s = min(self.send.left_s, send.left_s)
 
 
 class Publisher(ValidatingProducer):
@@ -77,13 +109,11 @@ class Publisher(ValidatingProducer):
 
     Attributes:
         pool: The pool that it came from.
-        waited_s: How long the next send has waited for this publisher.
-        is_overflow: Whether the pool had no publisher free in time. The next send then goes to the fallback.
+        begun_send: The next send, if it has already had to wait, as for this publisher.
     """
 
     pool: Any = None
-    waited_s = 0.0
-    is_overflow = False
+    begun_send: Send | None = None
 
     def __init__(
         self,
@@ -95,6 +125,7 @@ class Publisher(ValidatingProducer):
     ) -> None:
         """Create a publisher with the app's keys and limits. It waits for room in the `blocking` queues."""
         super().__init__(connection, auto_declare=True)  # type: ignore[no-untyped-call]
+        self._app = app
         self.deadline_s = deadline_s
         self.fallback = fallback
         self.max_size_bytes = max_message_size(app)
@@ -109,8 +140,6 @@ class Publisher(ValidatingProducer):
         self._guard = message_guard_of(app)
         flow = flow_of(app)
         self.admission: Admission | None = None if flow is None else flow.admission
-        #: The longest time that a call of the next send has spent on its claim.
-        self._claimed_s = 0.0
         client = self.connection
         # A `SharedPublisher` sends for other tasks, and its callers repeat a failed send themselves.
         self._continues_tasks = isinstance(fallback, SpoolOrRaiseFallback)
@@ -120,16 +149,17 @@ class Publisher(ValidatingProducer):
         self._can_be_in_doubt = broker.has_server
         # Only a server recognizes a repeated send, and a fallback broker does not know what the preferred one has.
         recognizes_repeats = broker.stores_once and broker.has_server and not client.alt
+        self._stores_once = broker.stores_once
+        self._has_atomic_batches = broker.batches
         # kombu's transports get Celery's messages.
         self._may_store_twice = broker.settles_for_slots and not recognizes_repeats
         self._retryable_errors: tuple[type[Exception], ...] = (
             OperationalError,
+            CoordinationError,  # A broker that applies limits itself could not give an ordered call its place.
             *client.recoverable_connection_errors,
             *client.recoverable_channel_errors,
         )
-        self._collected: list[TaskMessage] | None = None
-        self._collected_ids: set[str] = set()
-        self._merged_callbacks: list[OnPublished] = []
+        self._collection: _Collection | None = None
         self._collected_events: list[TaskMessage] | None = None
         self._open_batch: Any = None
         self._nested_uses = 0
@@ -149,7 +179,7 @@ class Publisher(ValidatingProducer):
         relay: Any = PublishRelay(self, partial(self._publish_message, **own))
         relay.publish(*args, **options)
 
-    def _publish_message(  # noqa: PLR0912 - every task is sent through it, so it avoids further calls
+    def _publish_message(  # noqa: PLR0912, PLR0915 - every task is sent through it, so it avoids further calls
         self,
         body: Any,
         routing_key: str | None = None,
@@ -209,83 +239,122 @@ class Publisher(ValidatingProducer):
             exchange, routing_key, declare or (), arguments, chord, done,
         )  # fmt: skip
         name_call(message, may_be_stored_twice=self._may_store_twice)
-        if self.admission is not None and wire.has_limit_key(message.headers):
-            self._send_limited(self.admission, message, serializer, compression, retry, retry_policy or {})
+        collection = self._collection
+        is_limited = self.admission is not None and wire.has_limit_key(message.headers)
+        # A control command must not wait for the end of a batch, because its caller may be waiting for a reply.
+        if collection is not None and (is_limited or message.is_task):
+            if is_limited:
+                self._collect_limited(collection, message, serializer, compression)
+                return
+            if message.headers.get("eta") or message.headers.get("expires"):
+                with collection.preparing_task() as send:
+                    self._stamp_clock(message, send)
+            self.encode_message(message, serializer, compression)
+            collection.messages.append(message)
+            return
+        if self._collected_events is not None and not message.is_task:
+            self.encode_message(message, serializer, compression)
+            self._collected_events.append(message)
+            return
+
+        send = self.begun_send or Send(self.deadline_s)
+        self.begun_send = None
+        send.retry = retry
+        send.policy = retry_policy or {}
+        if is_limited:
+            self._send_limited(message, send, serializer, compression)
             return
         if message.headers.get("eta") or message.headers.get("expires"):
-            self._stamp_clock(message)
+            self._stamp_clock(message, send)
         self.encode_message(message, serializer, compression)
-        # A control command must not wait for the end of a batch, because its caller may be waiting for a reply.
-        if self._collected is not None and message.is_task:
-            self._collected.append(message)
-        elif self._collected_events is not None and not message.is_task:
-            self._collected_events.append(message)
+        if self.admission is not None and self.admission.bounded_queues:
+            self.send([message], send)
         else:
-            self.send([message], retry, retry_policy or {}, is_limited=False, is_one_batch=True)
-            if done is not None:
-                done()
+            self.publish_batches_with_retries([[message]], send)
+        if done is not None:
+            done()
+
+    def begin_send(self) -> Send:
+        """Return the next send, so that a request before its `publish` counts against its deadline."""
+        if self.begun_send is None:
+            self.begun_send = Send(self.deadline_s)
+        return self.begun_send
 
     def _send_limited(
-        self,
-        admission: Admission,
-        message: TaskMessage,
-        serializer: str | None,
-        compression: str | None,
-        retry: bool,
-        policy: dict[str, Any],
+        self, message: TaskMessage, send: Send, serializer: str | None, compression: str | None
     ) -> None:
         """Claim, encode and send a task under flow control. Raise `CallMerged` if another task stands for it."""
+        own_id = message.id
+        merged = self._claim_and_encode(message, send, (), serializer, compression)
+        has_own_message = merged is None or message.merged_into is None
+        if has_own_message:
+            self.send([message], send)
+        if message.done is not None:
+            message.done()
+        # A duplicate call can get another task's id as late as during its send.
+        has_kept_id = has_own_message and message.id == own_id
+        if merged is not None and not has_kept_id:
+            raise merged
 
-        def encode(message: TaskMessage) -> None:
-            self._stamp_clock(message)
+    def _collect_limited(
+        self, collection: _Collection, message: TaskMessage, serializer: str | None, compression: str | None
+    ) -> None:
+        """Like `_send_limited`, for a task that is sent when its batch ends."""
+        with collection.preparing_task() as send:
+            merged = self._claim_and_encode(message, send, collection.limited_ids, serializer, compression)
+        has_own_message = merged is None or message.merged_into is None
+        if has_own_message:
+            collection.messages.append(message)
+            collection.limited_ids.add(message.id)
+        elif message.done is not None:
+            collection.merged_callbacks.append(message.done)
+        if merged is not None:
+            raise merged
+
+    def _claim_and_encode(
+        self,
+        message: TaskMessage,
+        send: Send,
+        unsent_ids: Collection[str],
+        serializer: str | None,
+        compression: str | None,
+    ) -> CallMerged | None:
+        """Claim a limited call, and encode it unless another task's message stands for it. See `Admission.claim`."""
+
+        def encode(message: TaskMessage, send: Send) -> None:
+            self._stamp_clock(message, send)
             self.encode_message(message, serializer, compression)
 
+        assert self.admission is not None
         if update_key := UPDATE_KEY.get():
             update_key(message)
         original = message.copy()
         signalled = message.headers
         # A transaction may be rolled back, which would leave a claim behind.
-        is_unsent = self._collected_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
-        started_at = time.monotonic()
-        merged = admission.claim(message, is_unsent, started_at + self.deadline_s - self.waited_s)
-        self._claimed_s = max(self._claimed_s, time.monotonic() - started_at)
-        messages = [message] if merged is None or message.merged_into is None else []
+        is_unsent = unsent_ids.__contains__ if CURRENT_OUTBOX_BLOCK.get() is None else None
+        merged = self.admission.claim(message, is_unsent, send)
+        if merged is not None and message.merged_into is not None:
+            return merged
         if original.merge == "new" and message.merge == "held":
             merged = merged or CallMerged(message.id)
             message.held_call = HeldCall(original, signalled, merged, encode)
         try:
-            if messages:
-                encode(message)
+            encode(message, send)
         except Exception:
-            admission.release(messages, self._start_send())
+            self.admission.release([message], send)
             raise
-        if self._collected is None:
-            self.send(messages, retry, policy)
-            if message.done is not None:
-                message.done()
-            if messages and message.id == original.id:
-                return
-        elif messages:
-            self._collected.append(message)
-            self._collected_ids.add(message.id)
-        elif message.done is not None:
-            self._merged_callbacks.append(message.done)
-        if merged is not None:
-            raise merged
+        return merged
 
-    def _stamp_clock(self, message: TaskMessage) -> None:
+    def _stamp_clock(self, message: TaskMessage, send: Send) -> None:
         """Record this host's clock in a task whose `eta` or `expires` a worker would compare with its own."""
         connection = self.connection
-        started_at = time.monotonic()
         if not (message.is_task and any(map(message.headers.get, driver_of(connection).host_timed_headers))):
             return
-        if self.is_overflow or is_in_outbox_block():
+        if is_in_outbox_block() or not send.has_connection:
             offset = clock_offset(connection, None)  # A transaction must not wait for the broker.
         else:
-            with deadline(self.deadline_s / ATTEMPTS_PER_DEADLINE):
+            with send.waiting(), deadline(min(self.deadline_s / ATTEMPTS_PER_DEADLINE, send.left_s)):
                 offset = measure_clock_offset(connection, message.queue)
-            if (spent_s := time.monotonic() - started_at) > _PAUSE_S:
-                self.waited_s += spent_s
         stamp_sender_clock(message, offset)
 
     def encode_message(self, message: TaskMessage, serializer: str | None, compression: str | None) -> None:
@@ -317,45 +386,43 @@ class Publisher(ValidatingProducer):
             body, serializer, content_type, content_encoding, compression, message.headers
         )
 
-    def send(
-        self,
-        messages: list[TaskMessage],
-        retry: bool,
-        policy: dict[str, Any],
-        *,
-        is_limited: bool = True,
-        is_one_batch: bool = False,
-    ) -> None:
+    def send(self, messages: list[TaskMessage], send: Send, *, is_one_batch: bool = False) -> None:
         """Admit encoded messages, and publish those that may run.
 
         Args:
-            is_limited: False if none of the messages has a key.
             is_one_batch: Whether to publish plain messages as one batch, whatever their size.
         """
-        give_up_at = self._start_send() if self.waited_s or self._claimed_s else 0.0
         admission = self.admission
         # The tasks of a transaction are admitted after it has committed.
-        if (
-            admission is not None
-            and (is_limited or admission.bounded_queues)
-            and CURRENT_OUTBOX_BLOCK.get() is None
-        ):
-            give_up_at = give_up_at or self._start_send()
-            if any(message.key is not None for message in messages) or (
-                admission.bounded_queues and admission.has_blocked_tasks(messages, give_up_at)
-            ):
-                admission.admit(messages, self._publication(len(messages), retry, policy, give_up_at))
+        if admission is not None and CURRENT_OUTBOX_BLOCK.get() is None:
+            needs_admission = any(message.key is not None for message in messages)
+            if admission.bounded_queues and not needs_admission:
+                needs_admission = admission.has_blocked_tasks(messages, send)
+            if needs_admission:
+                send.allow_store_time_for(len(messages))
+                admission.admit(messages, Publication(self, send))
                 return
         batches = [messages] if is_one_batch and messages else split_into_batches(messages)
-        self.publish_batches_with_retries(batches, retry, policy, give_up_at)
+        if admission is not None and admission.bounded_queues:
+            self._refuse_batches_that_never_fit(batches)
+        self.publish_batches_with_retries(batches, send)
 
-    def _publication(self, count: int, retry: bool, policy: dict[str, Any], give_up_at: float) -> Publication:
-        def publish(messages: Sequence[TaskMessage], in_doubt: bool) -> None:
-            ends_at = min(give_up_at, time.monotonic() + self.deadline_s)
-            self.publish_batches_with_retries(split_into_batches(messages), retry, policy, ends_at, in_doubt)
-
-        give_up_at += self.deadline_s * (count // 100)
-        return Publication(publish, self.fallback, give_up_at)
+    def _refuse_batches_that_never_fit(self, batches: Sequence[Sequence[TaskMessage]]) -> None:
+        """Raise `QueueFull` for an atomic batch that is larger than its queue, instead of waiting for room."""
+        if not self._has_atomic_batches or CURRENT_OUTBOX_BLOCK.get() is not None:
+            return
+        for batch in batches:
+            if len(batch) == 1:
+                continue
+            counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
+            for queue, count in counts.items():
+                max_length = max_length_of(self._app, queue)
+                if max_length is None or count <= max_length:
+                    continue
+                # The spool forwards a batch in parts.
+                if overflow_actions_by_queue(self._app).get(queue) != "spool":
+                    error = queue_too_small_error(queue, count, max_length)
+                    self.fallback.on_queue_full(error, queue, sent=[], left=[batch])
 
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
@@ -364,30 +431,30 @@ class Publisher(ValidatingProducer):
         Inside the block, the pool returns this publisher, so chains and chords within a group join the batch. If
         the block raises an exception, nothing is sent. Nested blocks are part of the outermost one.
         """
-        if self._collected is not None:
+        if self._collection is not None:
             yield
             return
-        collected: list[TaskMessage] = []
+        send = self.begin_send()
+        self.begun_send = None
+        send.policy = policy or {}
+        collection = _Collection(send, send.left_s)
         self._collecting_thread_id = get_ident()
-        self._collected = collected
+        self._collection = collection
         before = COLLECTING.get()
         COLLECTING.set(self)
         try:
             yield
         except Exception:
-            if self.admission is not None and self._collected_ids:
-                self.admission.release(collected, self._start_send())
+            if self.admission is not None and collection.limited_ids:
+                self.admission.release(collection.messages, send)
             raise
         finally:
             COLLECTING.set(before)
-            self._collected_ids = set()
-            self._collected = None
-            callbacks = self._merged_callbacks
-            self._merged_callbacks = []
-        self.send(collected, True, policy or {})
+            self._collection = None
+        self.send(collection.messages, send)
         self._collected_events = []
         try:
-            for done in (*(message.done for message in collected), *callbacks):
+            for done in (*(message.done for message in collection.messages), *collection.merged_callbacks):
                 if done is not None:
                     done()
             other_messages = self._collected_events
@@ -395,12 +462,14 @@ class Publisher(ValidatingProducer):
             self._collected_events = None
         if other_messages:
             # The events of the sent tasks are batched too.
-            self.publish_batches_with_retries(split_into_batches(other_messages), True, policy or {})
+            events = Send(self.deadline_s)
+            events.policy = send.policy
+            self.publish_batches_with_retries(split_into_batches(other_messages), events)
 
     @property
     def is_collecting_batch_in_this_thread(self) -> bool:
         """Whether this thread is collecting a batch. A coroutine may still refer to one that has ended."""
-        return self._collected is not None and self._collecting_thread_id == get_ident()
+        return self._collection is not None and self._collecting_thread_id == get_ident()
 
     def begin_batch(self) -> None:
         """Start collecting tasks. `__exit__` sends them, unless the block has failed."""
@@ -426,95 +495,124 @@ class Publisher(ValidatingProducer):
 
     def send_stored_messages(self, batch: Sequence[TaskMessage]) -> None:
         """Send messages from the spool or the outbox, without retrying. Plain ones stay one batch."""
-        if any(message.reserved or message.is_dead_letter for message in batch):  # These need no admission.
-            self.publish_batches_with_retries([list(batch)], False, {})
+        send = Send(self.deadline_s)
+        send.retry = False
+        send.is_stored = True
+        send.keeps_turns = self._stores_once
+        if is_admitted(batch):
+            self.publish_batches_with_retries([list(batch)], send)
         else:
-            self.send(list(batch), False, {}, is_one_batch=True)
+            self.send(list(batch), send, is_one_batch=True)
+
+    def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> set[IdempotencyKey]:
+        """Return the idempotency keys whose messages the broker has accepted, as far as it responds."""
+        used: set[IdempotencyKey] = set()
+        try:
+            if isinstance(channel := self.channel, DeduplicatingChannel):
+                for start in range(0, len(keys), _KEYS_PER_REQUEST):
+                    used.update(channel.find_used_keys(keys[start : start + _KEYS_PER_REQUEST]))
+        except self._retryable_errors:  # The send that follows reports the outage.
+            self._drop_failed_connection()
+        return used
 
     def release_keys(self, keys: Sequence[IdempotencyKey]) -> None:
         """Let idempotency keys expire soon. See `message.keys`. After a failure, they keep their whole lifetime."""
-        if not keys or self.is_overflow:
+        if not keys or (self.begun_send is not None and not self.begun_send.has_connection):
             return
         try:
             if isinstance(channel := self.channel, DeduplicatingChannel):
                 for start in range(0, len(keys), _KEYS_PER_REQUEST):
                     channel.expire_keys(keys[start : start + _KEYS_PER_REQUEST], self._released_keys_s)
+        except SoftTimeLimitExceeded:
+            raise
         except Exception:  # Each client library has its own errors, and the send itself has succeeded.
             self._drop_failed_connection()
 
-    def publish_batches_with_retries(
-        self,
-        waiting: list[list[TaskMessage]],
-        retry: bool,
-        policy: dict[str, Any],
-        give_up_at: float = 0.0,
-        in_doubt: bool = False,
+    def publish_batches_with_retries(self, waiting: list[list[TaskMessage]], send: Send) -> None:
+        """Publish batches of messages in order. Each batch is atomic if the broker supports that."""
+        if self._continues_tasks and (request := find_continued_request(waiting)) is not None:
+            self._continuation_of(request).run(send, partial(self._publish_until_deadline, waiting, send))
+        else:
+            self._publish_until_deadline(waiting, send, self.fallback)
+
+    def place_with_retries(
+        self, messages: Sequence[TaskMessage], send: Send, request: Callable[[], None]
     ) -> None:
-        """Publish batches of messages in order. Each batch is atomic if the broker supports that.
+        """Repeat the `request` that gives ordered calls their places, as for messages that the broker refuses.
 
-        Args:
-            give_up_at: The monotonic deadline of the first batch, if it has already started.
-            in_doubt: Whether the first batch may already have been accepted.
+        If the coordination store stays unavailable, the messages are spooled instead, or `NotSent` is raised.
         """
-        request = find_continued_request(waiting) if self._continues_tasks else None
-        if request is None:
-            self._publish_until_deadline(waiting, retry, policy, give_up_at, in_doubt, self.fallback)
-            return
-        assert isinstance(self.fallback, SpoolOrRaiseFallback)
-        continuation = Continuation(request, self.fallback, self._detour)
-        continuation.send(
-            lambda is_unsure: self._publish_until_deadline(
-                waiting, True, policy, 0.0, in_doubt or is_unsure, continuation
-            )
-        )
 
-    def _publish_until_deadline(  # noqa: PLR0912, PLR0915
-        self,
-        waiting: list[list[TaskMessage]],
-        retry: bool,
-        policy: dict[str, Any],
-        give_up_at: float,
-        in_doubt: bool,
-        fallback: UnsentMessageHandler,
+        def place_until_deadline(fallback: UnsentMessageHandler) -> None:
+            try:
+                self._repeat_store_request(request, send)
+            except CoordinationError as error:
+                fallback.handle_unsent(error, sent=[], left=[messages], in_doubt=send.in_doubt)
+
+        if self._continues_tasks and (continued := find_continued_request([messages])) is not None:
+            self._continuation_of(continued).run(send, place_until_deadline)
+        else:
+            place_until_deadline(self.fallback)
+
+    def read_with_retries(self, task: str, read: Callable[[Send], None]) -> None:
+        """Repeat a request to the coordination store without which the next call, an ordered one, has no key.
+
+        Raises:
+            NotSent: If the store stays unavailable.
+            CoordinationError: Instead and at once, if the call must be accepted anyway.
+        """
+        has_spool = isinstance(self.fallback, SpoolOrRaiseFallback) and self.fallback.spool is not None
+        with ExitStack() as stack:
+            if self._collection is None:
+                send = self.begin_send()
+            else:
+                send = stack.enter_context(self._collection.preparing_task())
+            if has_spool or is_in_outbox_block() or follows_from_a_task():
+                read(send)
+                return
+            try:
+                self._repeat_store_request(partial(read, send), send)
+            except CoordinationError as error:
+                self.begun_send = None
+                raise unplaced_error(task, error) from error
+
+    def _repeat_store_request(self, request: Callable[[], None], send: Send) -> None:
+        while True:
+            try:
+                return request()
+            except CoordinationError as error:
+                if not self._wait_before_retry(send, error):
+                    raise
+
+    def _continuation_of(self, request: Any) -> Continuation:
+        assert isinstance(self.fallback, SpoolOrRaiseFallback)
+        return Continuation(request, self.fallback, self._detour)
+
+    def _publish_until_deadline(  # noqa: PLR0912 - one branch for each way in which an attempt can end
+        self, waiting: list[list[TaskMessage]], send: Send, fallback: UnsentMessageHandler
     ) -> None:
         """Publish and remove the `waiting` batches, and pass those that remain at the deadline to `fallback`."""
         sent: list[TaskMessage] = []
-        tries = 0
         was_queue_missing = False
         while waiting:
-            batch = waiting[0]
-            if not in_doubt and fallback.store_instead_of_publishing(batch):
+            if not send.in_doubt and fallback.store_instead_of_publishing(waiting[0]):
                 sent += waiting.pop(0)
                 continue
-            if self.is_overflow:
-                self.is_overflow = False
-                fallback.handle_unsent(_pool_exhausted_error(), sent=sent, left=waiting, in_doubt=in_doubt)
+            if not send.has_connection:
+                send.has_connection = True  # A continuation's next round connects.
+                fallback.handle_unsent(
+                    _pool_exhausted_error(), sent=sent, left=waiting, in_doubt=send.in_doubt
+                )
                 return
-            started_at = time.monotonic()
-            is_sending = False
-            is_late = bool(give_up_at)
-            if not is_late:
-                give_up_at = started_at + time_left_s(self.deadline_s)
             try:
-                if is_late:
-                    attempt_s = max(give_up_at - started_at, self.deadline_s * _MIN_ATTEMPT_SHARE)
-                    with deadline(attempt_s):
-                        channel = self.channel
-                        is_sending = True
-                        publish_batch(channel, batch, self._declare_entity)
-                else:  # The connection's own timeouts fit an attempt that has the whole deadline.
-                    channel = self.channel
-                    is_sending = True
-                    publish_batch(channel, batch, self._declare_entity)
+                self._attempt(waiting[0], send)
             except PartlyRejected as refused:
-                rejected_indexes = set(refused.places)
-                sent += [message for index, message in enumerate(batch) if index not in rejected_indexes]
-                waiting[0] = [batch[index] for index in refused.places]
+                sent += _remove_accepted(waiting, refused)
                 # A queue that is still being created can reject messages too.
                 was_queue_missing |= refused.lacks_queue
-                may_wait = self._should_wait_and_retry_rejected(refused, waiting[0]) or was_queue_missing
-                if may_wait and time.monotonic() < give_up_at:
-                    time.sleep(_PAUSE_S)
+                may_wait = was_queue_missing or self._all_queues_block_when_full(waiting[0])
+                if may_wait and send.has_time_for(MIN_PAUSE_S):
+                    send.pause(MIN_PAUSE_S)
                     continue
                 if refused.lacks_queue:
                     outage = OperationalError(str(refused))
@@ -525,66 +623,86 @@ class Publisher(ValidatingProducer):
             except QueueFull as full:
                 waiting[0] = _handle_full_queue(fallback, full, waiting, full.queue, sent)
             except self._retryable_errors as error:
-                tries += 1
-                if tries == 1 and is_sending:
-                    # A stale connection must not use up the deadline with the time that was allowed for the size.
-                    allowed_s = min(transfer_time_s(body_bytes(batch)), time.monotonic() - started_at)
-                    started_at += allowed_s
-                    give_up_at += allowed_s
-                is_refusal = isinstance(error, BrokerUnavailable) and error.is_refusal
-                if is_sending and not in_doubt:
-                    in_doubt = self._can_be_in_doubt and not is_refusal
-                self._drop_failed_connection()
-                if not retry or self._should_stop_retrying(tries, started_at, give_up_at, policy):
-                    fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)
-                    return
-                self.connection.maybe_switch_next()
-                time.sleep(_retry_delay_s(tries, policy))
-                continue
+                if self._wait_before_retry(send, error):
+                    self.connection.maybe_switch_next()
+                    continue
+                fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=send.in_doubt)
+                return
             except Exception as error:
-                if isinstance(error, self.connection.connection_errors):
-                    self._drop_failed_connection()
-                if not sent:
+                if not sent or isinstance(error, SoftTimeLimitExceeded):
                     raise
-                fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=in_doubt)
+                fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=send.in_doubt)
                 return
             else:
-                note_published(batch)
-                sent += batch
+                sent += waiting[0]
                 waiting[0] = []
             if not waiting[0]:
                 waiting.pop(0)
-                give_up_at = 0.0
-                in_doubt = False
+                send.in_doubt = False
+                if waiting:
+                    send.restart()
 
-    def _start_send(self) -> float:
-        """Return the monotonic deadline of the send that starts now, less the time that it has already waited."""
-        spent_s = self.waited_s + self._claimed_s
-        self.waited_s = 0.0
-        self._claimed_s = 0.0
-        return time.monotonic() + time_left_s(self.deadline_s - spent_s)
+    def _attempt(self, batch: list[TaskMessage], send: Send) -> None:
+        """Publish a batch once, and record in `send` how long that took and whether a failure leaves doubt."""
+        # The two clocks differ only by the encoding of a batch, and the first is cheaper to read.
+        clock = time.monotonic if len(batch) == 1 else waiting_clock
+        started_at = clock()
+        channel = None
+        allowed_s = 0.0
+        try:
+            if send.left_s < send.deadline_s:
+                with deadline(max(send.left_s, send.deadline_s * _MIN_ATTEMPT_SHARE)):
+                    channel = self.channel
+                    publish_batch(channel, batch, self._declare_entity)
+            else:  # The connection's own timeouts fit an attempt that has the whole deadline.
+                channel = self.channel
+                publish_batch(channel, batch, self._declare_entity)
+            note_published(batch)
+        except PartlyRejected as refused:
+            if refused.lacks_queue:
+                # Make the next attempt declare the queue again.
+                self.connection.declared_entities.clear()
+            raise
+        except QueueFull:
+            raise
+        except self._retryable_errors as error:
+            was_connected = channel is not None
+            if was_connected and self._can_be_in_doubt and not _is_refusal(error):
+                send.in_doubt = True
+            if was_connected and not send.failures:
+                # A stale connection must not use up the deadline with the time that was allowed for the size.
+                allowed_s = transfer_time_s(body_bytes(batch))
+            self._drop_failed_connection()
+            raise
+        except self.connection.connection_errors:
+            self._drop_failed_connection()
+            raise
+        finally:
+            send.last_attempt_s = max(clock() - started_at - allowed_s, 0.0)
+            send.left_s -= send.last_attempt_s
 
-    def _should_wait_and_retry_rejected(
-        self, refused: PartlyRejected, messages: Sequence[TaskMessage]
-    ) -> bool:
-        if refused.lacks_queue:
-            # Make the next attempt declare the queue again.
-            self.connection.declared_entities.clear()
-        return refused.lacks_queue or self._all_queues_block_when_full(messages)
+    def _wait_before_retry(self, send: Send, error: Exception) -> bool:
+        """Count a failed attempt, and pause before the next one. Return False if there must be none."""
+        send.failures += 1
+        delay_s = send.retry_delay_s()
+        # An attempt at the broker probably takes as long as the last one. One at the store is cut short in time.
+        needed_s = delay_s
+        if not isinstance(error, CoordinationError):
+            needed_s += send.last_attempt_s
+        if not send.retry or self._should_stop_retrying(send, needed_s):
+            return False
+        send.pause(delay_s)
+        return True
+
+    def _should_stop_retrying(self, send: Send, needed_s: float) -> bool:
+        max_retries = send.policy.get("max_retries")
+        if max_retries is not None and send.failures > max_retries:
+            return True
+        return not send.has_time_for(needed_s)
 
     def _all_queues_block_when_full(self, messages: Sequence[TaskMessage]) -> bool:
         # A retry continues accepted work, so it waits for room instead of being rejected.
         return all(message.queue in self._blocking or is_retry(message.headers) for message in messages)
-
-    def _should_stop_retrying(
-        self, tries: int, started_at: float, give_up_at: float, policy: dict[str, Any]
-    ) -> bool:
-        max_retries = policy.get("max_retries")
-        if max_retries is not None and tries > max_retries:
-            return True
-        # Assume that the next attempt takes as long as the last one.
-        now = time.monotonic()
-        return now + _retry_delay_s(tries, policy) + (now - started_at) > give_up_at
 
     def _declare_entity(self, channel: Any, entity: Any) -> None:
         declared = channel.connection.client.declared_entities
@@ -596,6 +714,26 @@ class Publisher(ValidatingProducer):
         connection = self.connection
         connection.collect(socket_timeout=0.1)
         self.revive(connection)  # type: ignore[no-untyped-call]
+
+
+def is_admitted(batch: Sequence[TaskMessage]) -> bool:
+    """Return whether the stored messages of one send had already passed flow control, or need not."""
+    return any(message.reserved or message.is_dead_letter for message in batch)
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether a failed attempt has certainly stored nothing."""
+    if isinstance(error, BrokerUnavailable):
+        return error.is_refusal
+    return isinstance(error, CoordinationError)
+
+
+def _remove_accepted(waiting: list[list[TaskMessage]], refused: PartlyRejected) -> list[TaskMessage]:
+    """Leave only the rejected messages in the first batch, and return the others."""
+    batch = waiting[0]
+    rejected_indexes = set(refused.places)
+    waiting[0] = [batch[index] for index in refused.places]
+    return [message for index, message in enumerate(batch) if index not in rejected_indexes]
 
 
 def _handle_full_queue(
@@ -629,12 +767,3 @@ def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
         queue=queue,
         fix="send again later, start more workers, or raise max_length",
     )
-
-
-def _retry_delay_s(tries: int, policy: dict[str, Any]) -> float:
-    start, interval_step, interval_max = (
-        policy.get(name, default)
-        for name, default in (("interval_start", 0), ("interval_step", 0.2), ("interval_max", 1))
-    )
-    delay_s: float = min(start + interval_step * (tries - 1), interval_max)
-    return max(delay_s, _PAUSE_S) * random.uniform(0.8, 1.0)  # noqa: S311

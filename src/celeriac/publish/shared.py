@@ -18,9 +18,9 @@ from celeriac.message import TaskMessage
 from celeriac.message.codec import republishable
 from celeriac.message.keys import noting_keys
 from celeriac.plan.brokers import BrokerCapabilities, connection_capabilities
-from celeriac.publish.admission import ATTEMPTS_PER_DEADLINE
 from celeriac.publish.batching import split_into_batches
 from celeriac.publish.publisher import Publisher
+from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, Send
 from celeriac.runtime import keep_keys_s, sending_settings
 from celeriac.system.deadlines import time_left_s
 
@@ -66,6 +66,9 @@ class RaisingFallback:
     """The fallback for a publisher without a spool, which raises the broker's error."""
 
     def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+        return False
+
+    def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:
         return False
 
     def handle_unsent(self, error: Exception, *, sent: Sequence[TaskMessage], **_: Any) -> NoReturn:
@@ -138,13 +141,15 @@ class SharedPublisher:
                 publisher.connection.ensure_connection(
                     interval_start=0, interval_step=0.2, interval_max=1, timeout=self._deadline_s
                 )
-            publisher.publish_batches_with_retries(split_into_batches(messages), may_repeat, {})
+            send = Send(self._deadline_s)
+            send.retry = may_repeat
+            publisher.publish_batches_with_retries(split_into_batches(messages), send)
 
     def send_all(self, messages: Sequence[TaskMessage]) -> None:
         """Send encoded tasks under their limits, which may park them. Errors are the same as for `publish`."""
         with self.locked_publisher() as publisher:
             _validate(publisher, messages)
-            publisher.send(list(messages), True, {})
+            publisher.send(list(messages), Send(self._deadline_s))
 
     def has_queue(self, queue: str) -> bool:
         """Return whether the broker would store a message for this queue.

@@ -81,8 +81,11 @@ class Spool:
         settings = plan.sending.spool or SpoolSettings()
         return cls((plan.folder / settings.path).absolute(), settings.max_size)
 
-    def store_messages(self, *records: Sequence[TaskMessage]) -> None:
-        """Store each list of messages as one record, all or none. Once this returns, they survive a power failure."""
+    def store_messages(self, *records: Sequence[TaskMessage]) -> list[int]:
+        """Store each list of messages as one record, all or none, and return their numbers.
+
+        Once this returns, they survive a power failure.
+        """
         payloads = [(len(messages), encode_record(messages)) for messages in records]
         size = sum(len(payload) for _, payload in payloads)
         with self._open_transaction() as db:
@@ -99,8 +102,10 @@ class Spool:
                 "INSERT INTO records (at, tasks, bytes, payload) VALUES (?, ?, ?, ?)",
                 [(time.time(), tasks, len(payload), payload) for tasks, payload in payloads],
             )
+            last_number = db.execute("SELECT last_insert_rowid()").fetchone()[0]
         self.last_writer_pid = os.getpid()
         self.on_store()
+        return list(range(last_number - len(records) + 1, last_number + 1))
 
     def pending_records(self, after: int, limit: int) -> list[SpoolRecord]:
         """Return the records that follow the number `after` and are not quarantined."""

@@ -25,6 +25,7 @@ _SLOWEST_BYTES_PER_S = 1024 * 1024
 
 _ends_at: ContextVar[float] = ContextVar("celeriac_deadline", default=math.inf)
 _size_allowance_s: ContextVar[float] = ContextVar("celeriac_size_allowance", default=0.0)
+_own_work_s: ContextVar[float] = ContextVar("celeriac_own_work", default=0.0)
 
 
 class DeadlineExceeded(TimeoutError):
@@ -38,7 +39,7 @@ def deadline(timeout_s: float | None) -> Iterator[None]:
     A nested block cannot extend the budget, and None leaves it unchanged. Do not yield from a generator inside the
     block, because the deadline would then apply to the generator's caller.
     """
-    ends_at = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    ends_at = math.inf if timeout_s is None else time.monotonic() - _own_work_s.get() + timeout_s
     token = _ends_at.set(min(ends_at, _ends_at.get()))
     try:
         yield
@@ -49,7 +50,20 @@ def deadline(timeout_s: float | None) -> Iterator[None]:
 def time_left_s(at_most_s: float = math.inf) -> float:
     """Return the seconds until the current deadline, between 0 and `at_most_s`."""
     ends_at = _ends_at.get()
-    return at_most_s if ends_at == math.inf else max(min(ends_at - time.monotonic(), at_most_s), 0.0)
+    if ends_at == math.inf:
+        return at_most_s
+    now = time.monotonic() - _own_work_s.get()
+    return max(min(ends_at - now, at_most_s), 0.0)
+
+
+def waiting_clock() -> float:
+    """Return the time on the clock of deadlines. It is monotonic, and omits what `discount_own_work` reports."""
+    return time.monotonic() - _own_work_s.get()
+
+
+def discount_own_work(started_at: float) -> None:
+    """Keep the time since the monotonic `started_at`, in which no server was waited for, out of every deadline."""
+    _own_work_s.set(_own_work_s.get() + time.monotonic() - started_at)
 
 
 def transfer_time_s(size_bytes: int) -> float:

@@ -330,6 +330,9 @@ class BatchingChannel(Protocol):
 class DeduplicatingChannel(Protocol):
     """The channel of a transport that has the capability `stores_once`."""
 
+    def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> list[IdempotencyKey]:
+        """Return those keys that exist, so that another message with one of them would be discarded."""
+
     def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
         """Set the remaining lifetime of those keys that exist. The change does not have to survive a crash."""
 

@@ -15,6 +15,7 @@ class Call:
 
     Attributes:
         status: "accepted", "rejected", or "in doubt" if the sender crashed or could not tell.
+        sender: The name of the process that has sent it.
         needs: The calls that must succeed before this one starts.
         not_before: The earliest time at which it may start.
         withdrawn_at: When an operator was told that it will not run.
@@ -31,6 +32,7 @@ class Call:
     send: Send
     sent_at: float
     status: str = "in doubt"
+    sender: str = ""
     id: str | None = None
     returned_at: float = inf
     needs: list[Call] = field(default_factory=list)

@@ -113,7 +113,7 @@ def test_a_send_gives_up_when_no_connection_becomes_free(make: MakeApp, form: st
     with app.producer_or_acquire(), pytest.raises(NotSent, match=r"stayed busy.*Nothing was sent"):
         send()
     assert take_all(app) == []
-    assert app.amqp.producer_pool.acquire().waited_s == 0
+    assert app.amqp.producer_pool.acquire().begun_send is None
 
 
 def test_a_send_that_finds_no_free_connection_is_spooled(

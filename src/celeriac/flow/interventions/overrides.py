@@ -343,9 +343,10 @@ class PauseAndOverrideCache:
         self._announcements = dict(zip(announcement_keys, announcements, strict=True))
 
     @contextmanager
-    def frozen(self) -> Iterator[None]:
-        """Bring the view up to date, and keep the caller from reading the store again during the block."""
-        self._refresh_if_stale()
+    def frozen(self, *, is_refreshed: bool = True) -> Iterator[None]:
+        """Keep the caller from reading the store during the block. By default, bring the view up to date first."""
+        if is_refreshed:
+            self._refresh_if_stale()
         token = _IS_FROZEN.set(True)
         try:
             yield

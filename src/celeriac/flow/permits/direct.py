@@ -22,11 +22,15 @@ from celeriac.coordination.permits import (
     TransactionGate,
 )
 from celeriac.flow.context import FlowContext
-from celeriac.flow.messages import decode_stored_message, encode_stored_message, with_deduplication_key
+from celeriac.flow.messages import (
+    decode_stored_message,
+    encode_stored_message,
+    needs_place,
+    with_deduplication_key,
+)
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import was_deferred
 from celeriac.message.codec import ATTEMPT, encode_record_ending
-from celeriac.publish.admission import CAN_WAIT
 from celeriac.runtime import keep_keys_s
 from celeriac.system.deadlines import LARGE_BYTES
 from celeriac.transports.driver import DatabaseDriver
@@ -137,7 +141,7 @@ class _TransactionRoute(DirectRoute):
 
         parked = message.copy()
         parked.add_reservations(*(limit.applicant.limit for limit in limits))
-        can_wait = CAN_WAIT.get() and bool(self._context.policy_for_task(message.name).ordered)
+        can_wait = needs_place(self._context.policy_for_task(message.name), message)
         message.gate = TransactionGate(self._permits, limits, parked.headers, encode, can_wait)
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:

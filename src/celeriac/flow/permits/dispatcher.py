@@ -15,6 +15,8 @@ from datetime import timedelta
 from itertools import dropwhile
 from typing import NamedTuple
 
+from celery.exceptions import SoftTimeLimitExceeded
+
 from celeriac.compat.python import cached_property
 from celeriac.coordination.permits import (
     UNLIMITED,
@@ -74,11 +76,46 @@ class ReadyAndBlockedMessages:
     provisional: dict[str, list[Reservation]] = field(default_factory=dict)
 
 
+@dataclass(slots=True)
+class _Passage:
+    """A message on its way through its limits.
+
+    Attributes:
+        limits: The limits that it has yet to pass, in order.
+        is_blocked: Whether it must wait at the first of them.
+        provisional: The reservations that its sender must confirm.
+    """
+
+    message: TaskMessage
+    limits: list[PermitQueueSpec]
+    is_blocked: bool = False
+    provisional: list[Reservation] = field(default_factory=list)
+
+    @property
+    def is_moving(self) -> bool:
+        return bool(self.limits) and not self.is_blocked
+
+
 def reservation_ttl(kind: str) -> timedelta:
     """Return how long a task stays reserved in a limit of this kind after it was published."""
     if kind not in PERMIT_KINDS:
         return timedelta()
     return SHARED_RESERVATION if kind == "limit" else RESERVATION
+
+
+def _group_by_reservation_ttl(
+    passages: Sequence[_Passage], full: Container[str]
+) -> dict[timedelta, list[_Passage]]:
+    """Group messages by how long their next reservation would last. It is zero where none is worth asking for."""
+    groups: dict[timedelta, list[_Passage]] = defaultdict(list)
+    for passage in passages:
+        limit = passage.limits[0]
+        # A task that comes back may have a reservation, which parking would take from it.
+        if limit.name in full and not passage.message.is_repeat:
+            groups[timedelta()].append(passage)
+        else:
+            groups[reservation_ttl(limit.kind)].append(passage)
+    return groups
 
 
 def _report_unsent(handoff: ParkedMessage, error: Exception) -> None:
@@ -149,40 +186,43 @@ class PermitDispatcher:
             if is_retry(message.headers) or was_suspended(message.headers):
                 self._keep_turn_until_due(message)
         pairs = zip(messages, sources or [""] * len(messages), strict=True)
-        remaining = [self._limits_left_to_pass(message, source) for message, source in pairs]
-        if uses_gates and any(remaining) and self._direct is not None:
-            self._attach_gates(self._direct, messages, remaining)
-        blocked_at: dict[int, PermitQueueSpec] = {}
-        provisional: dict[str, list[Reservation]] = {}
-        while any(remaining):
-            requests_by_ttl: dict[timedelta, list[tuple[int, PermitQueueSpec]]] = defaultdict(list)
-            for index, limits in enumerate(remaining):
-                if limits:
-                    limit = limits.pop(0)
-                    # A task that comes back may have a reservation, which parking would take from it.
-                    is_full = limit.name in full and not messages[index].is_repeat
-                    ttl = timedelta() if is_full else reservation_ttl(limit.kind)
-                    requests_by_ttl[ttl].append((index, limit))
-            for ttl, indexed_limits in requests_by_ttl.items():
-                requests = [self._request(messages[index], limit) for index, limit in indexed_limits]
-                # A reservation in a shared limit ends within seconds anyway.
-                within = confirm_within if ttl == RESERVATION else timedelta()
-                granted: Sequence[bool] = [False] * len(requests)
-                if ttl:
-                    granted = self._context.permits.reserve_permits(requests, ttl, within)
-                for (index, limit), is_granted in zip(indexed_limits, granted, strict=True):
-                    if not is_granted:
-                        blocked_at[index] = limit
-                        remaining[index] = []
-                        continue
-                    message = messages[index]
-                    message.add_reservations(limit.name)
-                    if within:
-                        reservation = Reservation(limit.name, ticket_of(message))
-                        provisional.setdefault(message.id, []).append(reservation)
-        ready = [message for index, message in enumerate(messages) if index not in blocked_at]
-        blocked = [BlockedMessage(messages[index], blocked_at[index]) for index in sorted(blocked_at)]
-        return ReadyAndBlockedMessages(ready, blocked, provisional)
+        passages = [
+            _Passage(message, self._limits_left_to_pass(message, source)) for message, source in pairs
+        ]
+        if uses_gates and any(passage.limits for passage in passages) and self._direct is not None:
+            self._attach_gates(self._direct, passages)
+        # Each round takes every message one limit further, so that a send needs few requests.
+        while moving := [passage for passage in passages if passage.is_moving]:
+            for ttl, alike in _group_by_reservation_ttl(moving, full).items():
+                self._reserve_next_limits(alike, ttl, confirm_within)
+        routing = ReadyAndBlockedMessages()
+        for passage in passages:
+            if passage.is_blocked:
+                routing.blocked.append(BlockedMessage(passage.message, passage.limits[0]))
+            else:
+                routing.ready.append(passage.message)
+            if passage.provisional:
+                routing.provisional.setdefault(passage.message.id, []).extend(passage.provisional)
+        return routing
+
+    def _reserve_next_limits(
+        self, passages: Sequence[_Passage], ttl: timedelta, confirm_within: timedelta
+    ) -> None:
+        """Take each message past its next limit, or mark it as blocked there. Without a `ttl`, none can pass."""
+        if ttl != RESERVATION:  # A reservation in a shared limit ends within seconds anyway.
+            confirm_within = timedelta()
+        granted: Sequence[bool] = [False] * len(passages)
+        if ttl:
+            requests = [self._request(passage.message, passage.limits[0]) for passage in passages]
+            granted = self._context.permits.reserve_permits(requests, ttl, confirm_within)
+        for passage, is_granted in zip(passages, granted, strict=True):
+            if not is_granted:
+                passage.is_blocked = True
+                continue
+            limit = passage.limits.pop(0)
+            passage.message.add_reservations(limit.name)
+            if confirm_within:
+                passage.provisional.append(Reservation(limit.name, ticket_of(passage.message)))
 
     def _keep_turn_until_due(self, message: TaskMessage) -> None:
         """Make the later calls of an `ordered` key wait for a retry or a sleep, however long its delay is."""
@@ -197,20 +237,22 @@ class PermitDispatcher:
         if 0 < message.expires_at < message.due_at or has_stored_revocation(self._context, message):
             self.end_turn(message)
 
-    def _attach_gates(
-        self, route: DirectRoute, messages: Sequence[TaskMessage], remaining: Sequence[list[PermitQueueSpec]]
-    ) -> None:
+    def _attach_gates(self, route: DirectRoute, passages: Sequence[_Passage]) -> None:
         """Move the remaining limits of each message into a gate, if the route accepts the message."""
-        permit_count = sum(map(len, remaining))
-        for message, limits in zip(messages, remaining, strict=True):
+        permit_count = sum(len(passage.limits) for passage in passages)
+        for passage in passages:
+            message = passage.message
+            limits = passage.limits
             if limits and limits[-1].kind in PERMIT_KINDS and route.accepts(message, permit_count):
                 route.attach_gate(message, [self._to_gate_limit(message, limit) for limit in limits])
                 limits.clear()
 
     def assume_reserved(self, message: TaskMessage) -> None:
-        """Name every concurrency limit of a message as one in which it may have a reservation."""
-        if message.key is not None:
-            policy = self._context.policy_for_task(message.name)
+        """Name every concurrency limit of a message as one in which it may have a reservation, without a request."""
+        if message.key is None:
+            return
+        policy = self._context.policy_for_task(message.name)
+        with self._context.steering.frozen(is_refreshed=False):
             for limit in self._rules.concurrency_limits_for(policy, message.name, message.key):
                 message.add_reservations(limit.name)
 
@@ -266,6 +308,8 @@ class PermitDispatcher:
         """Do the second half of `park_blocked_messages`. Failures are logged and left to the sweeper."""
         try:
             return self._release_full_batches_and_finished_waits(blocked)
+        except SoftTimeLimitExceeded:
+            raise
         except Exception as error:
             emit("flow", "flow.sweep_failed", error=str(error))
             return []
@@ -322,6 +366,8 @@ class PermitDispatcher:
             for batch in by_queue.values():
                 try:
                     handoffs += self._publish_released_task_batch(batch)
+                except SoftTimeLimitExceeded:
+                    raise
                 except Exception as error:
                     _report_unsent(batch[0][0], error)
                 else:

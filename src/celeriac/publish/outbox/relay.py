@@ -16,7 +16,6 @@ from celery import signals
 
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
-from celeriac.publish.admission import CAN_WAIT
 from celeriac.publish.draining import (
     BrokerOutage,
     DecodedRecord,
@@ -109,11 +108,8 @@ def _publish_rows(
     if may_repeat_ordered_calls:
         # After a crash, the batch's first calls would otherwise run again after its last.
         outbox.commit_each_change()
-    waiting = CAN_WAIT.set(True)
-    try:
-        published = publish_and_delete_records(outbox, send, rows, full_queues, should_stop)
-    finally:
-        CAN_WAIT.reset(waiting)
+    # The rows of an earlier batch are still in the table, where `find_overtaking_rows` has seen them.
+    published = publish_and_delete_records(outbox, send, rows, full_queues, set(), should_stop)
     if may_repeat_ordered_calls:
         warn_of_repeated_calls(outbox, send.app, published)
     return published

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
 
 #: After a timeout, sends leave their limits to the workers for this long.
 _SKIP_S = 2.0
-#: A task that is queued without its gate can be overtaken, so one broken connection must not cause that.
-_ATTEMPTS = 2
 _COUNT_RECEIPTS = "SELECT count(*) FROM {schema}.celeriac_receipts WHERE key = $1::uuid"
 _USE_KEYS = f"""
 WITH used AS (
@@ -63,11 +61,11 @@ class GatedSender:
 
         Raises:
             BrokerUnavailable: If the commit was not confirmed.
-            CoordinationError: Instead of returning None, if a message can wait for its gate.
+            CoordinationError: Instead of returning None, if a message must wait for its gate. So can `BrokerError`.
         """
         can_wait = any(gate.can_wait for gate in gates.values())
         if time.monotonic() < self._skip_until:
-            if can_wait and isinstance(self._last_timeout, CoordinationError):
+            if can_wait and self._last_timeout is not None:
                 raise self._last_timeout.with_traceback(None)
             return None
         database = self._database
@@ -77,30 +75,25 @@ class GatedSender:
         # A stalled process can keep a limit locked, and the plain send then needs the rest of the time.
         timeout_s = (time_left_s(3 * database.options.socket_timeout) + size_allowance_s()) / 2
         ends_at = time.monotonic() + timeout_s
-        for _ in range(_ATTEMPTS):
-            session: SharedTransaction | None = None
-            try:
-                with deadline(timeout_s), gate.store.lock_gates(gates.values()) as transaction:
-                    session = transaction.session
-                    queued = self._reserve_or_park(transaction, batch, gates, earlier_receipt)
-                    read_reply = database.add_to_transaction(session, *build(queued))
-                    if may_be_full and "full" in msgspec.json.decode(read_reply()):
-                        session.roll_back()
-            except (CoordinationError, BrokerError) as error:
-                if session is not None and session.may_have_committed:
-                    raise unavailable_error("it has not confirmed a commit", database.url) from error
-                failure = error
-            else:
-                return read_reply(), queued
-            timeout_s = ends_at - time.monotonic()
-            if timeout_s <= 0:
+        session: SharedTransaction | None = None
+        try:
+            with deadline(timeout_s), gate.store.lock_gates(gates.values()) as transaction:
+                session = transaction.session
+                queued = self._reserve_or_park(transaction, batch, gates, earlier_receipt)
+                read_reply = database.add_to_transaction(session, *build(queued))
+                if may_be_full and "full" in msgspec.json.decode(read_reply()):
+                    session.roll_back()
+        except (CoordinationError, BrokerError) as error:
+            if session is not None and session.may_have_committed:
+                raise unavailable_error("it has not confirmed a commit", database.url) from error
+            if time.monotonic() >= ends_at:
                 self._skip_until = time.monotonic() + _SKIP_S
-                self._last_timeout = failure
-                break
-        emit("flow", "limit.blind", task=batch[index][0].task, error=failure.message)
-        if can_wait and isinstance(failure, CoordinationError):
-            raise failure
-        return None
+                self._last_timeout = error
+            if can_wait:
+                raise
+            emit("flow", "limit.blind", task=batch[index][0].task, error=error.message)
+            return None
+        return read_reply(), queued
 
     def _reserve_or_park(
         self,

@@ -18,6 +18,10 @@ from celeriac.transports.sql import SqlChannel
 
 #: The number of messages that a purge deletes in one transaction.
 _PURGE_BATCH_SIZE = 20_000
+_FIND_KEYS = """
+SELECT position FROM unnest(%s::uuid[]) WITH ORDINALITY AS wanted (key, position)
+JOIN {schema}.celeriac_receipts USING (key)
+"""
 _EXPIRE_KEYS = f"""
 UPDATE {{schema}}.celeriac_receipts SET expires = {NOW} + %s
 WHERE key = ANY(%s::uuid[]) AND set_config('synchronous_commit', 'off', true) IS NOT NULL
@@ -65,6 +69,11 @@ class PublishingChannel(SqlChannel):
     def ensure_tables(self) -> None:
         """Create the broker's tables, unless they exist."""
         self.database.has_tables(create=True)
+
+    def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> list[IdempotencyKey]:
+        """See `DeduplicatingChannel`."""
+        rows = self.database.execute_if_tables_exist(_FIND_KEYS, ([receipt_of_key(key) for _, key in keys],))
+        return [keys[position - 1] for (position,) in rows]
 
     def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
         """See `DeduplicatingChannel`."""

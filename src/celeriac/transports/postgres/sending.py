@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from celeriac.system.deadlines import discount_own_work
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.deferred import (
     MAX_DEFERRED_BYTES,
@@ -213,7 +214,7 @@ class MessageWriter:
             routes.append({queue: next(row[3] for row in rows if row[1] == queue) for queue in queues})
         return routes
 
-    def _insert_messages(  # noqa: PLR0912 - every task is sent through it, so it avoids further calls
+    def _insert_messages(  # noqa: PLR0912, PLR0915 - every task is sent through it, so it avoids further calls
         self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]
     ) -> set[str]:
         """Store the messages, and return the queues that have received any."""
@@ -225,6 +226,7 @@ class MessageWriter:
         batch: list[EncodedMessage] = []
         gates: dict[int, TransactionGate] = {}
         adds: Counter[str] = Counter()
+        encoding_since = time.monotonic()
         for message, route in zip(outgoing, routes, strict=True):
             payload = message.message
             if (gate := payload.get(GATE)) is not None:
@@ -238,6 +240,8 @@ class MessageWriter:
                 is_bounded = queue in bounds and bounds[queue].get("max_length")
                 if is_bounded and message.is_subject_to_max_length:
                     adds[queue] += 1
+        if len(batch) > 1:
+            discount_own_work(encoding_since)
 
         options: dict[str, Any] = {}
         if limits := self._queue_length_limits_to_check(adds):

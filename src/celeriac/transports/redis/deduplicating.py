@@ -19,6 +19,9 @@ if not redis.call('SET', KEYS[1], '1', 'NX', 'EX', ARGV[1]) then return 0 end
 redis.call('LPUSH', KEYS[2], ARGV[2])
 return 1
 """
+_FIND_ALL = (
+    "local found = {} for i, key in ipairs(KEYS) do found[i] = redis.call('EXISTS', key) end return found"
+)
 _EXPIRE_ALL = "for _, key in ipairs(KEYS) do redis.call('EXPIRE', key, ARGV[1]) end"
 
 
@@ -47,6 +50,12 @@ def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
                 return
             with self.conn_or_acquire() as client:
                 client.eval(*push)
+
+        def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> list[IdempotencyKey]:
+            names = [f"{self.global_keyprefix}celeriac:once:{key}" for _, key in keys]
+            with self.conn_or_acquire() as client:
+                counts = client.eval(_FIND_ALL, len(names), *names)
+            return [key for key, count in zip(keys, counts, strict=True) if count]
 
         def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
             names = [f"{self.global_keyprefix}celeriac:once:{key}" for _, key in keys]

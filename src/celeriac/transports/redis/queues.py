@@ -229,6 +229,11 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
 
     # Publishing.
 
+    def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> list[IdempotencyKey]:
+        """See `DeduplicatingChannel`."""
+        counts = self._server.run_pipeline([("EXISTS", self.keys.dedup_key(*key)) for key in keys])
+        return [key for key, count in zip(keys, counts, strict=True) if count]
+
     def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
         """See `DeduplicatingChannel`."""
         self._server.run_pipeline([("EXPIRE", self.keys.dedup_key(*key), after_s) for key in keys])

@@ -18,6 +18,7 @@ from celeriac.message import wire
 from celeriac.stores.resp import Argument
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.system.clock import Clock
+from celeriac.system.deadlines import discount_own_work
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 from celeriac.transports.driver import GATE
 from celeriac.transports.follow_ups import is_sent_by_task
@@ -305,10 +306,13 @@ class DeduplicatingPublisher:
                 # The TTL counts from the time in the tag, and this host's clock may be wrong.
                 sent_at = self._inserter.read_server_time(queue)
             tag_prefix = f"{round(sent_at * 1000):x}.{sender}.{number:x}"
+            encoding_since = time.monotonic()
             messages = [
                 self._encode_message_for_queue(message, queue, f"{tag_prefix}.{index:x}", now)
                 for index, (message, queue) in enumerate(routed)
             ]
+            if len(messages) > 1:
+                discount_own_work(encoding_since)
             try:
                 reply = self._insert(outgoing, sender, number, messages)
             except BaseException:

@@ -69,6 +69,11 @@ def _insert_dedup_key_if_new(db: sqlite3.Connection, key: str, expires_at: float
     return db.execute("INSERT OR IGNORE INTO receipts VALUES (?, ?)", (key, at)).rowcount == 1
 
 
+def has_dedup_key(db: sqlite3.Connection, key: str) -> bool:
+    """Return whether a deduplication key is known."""
+    return db.execute("SELECT 1 FROM receipts WHERE key = ?", (key,)).fetchone() is not None
+
+
 def expire_dedup_keys(db: sqlite3.Connection, keys: Iterable[str], expires_at: float) -> None:
     """Set the time at which existing deduplication keys expire."""
     db.executemany(

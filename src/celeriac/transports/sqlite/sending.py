@@ -36,6 +36,11 @@ class PublishingChannel(SqlChannel):
         self._declared: set[tuple[Any, ...]] = set()
         self._auto_delete_queues: dict[str, dict[str, Any]] = {}
 
+    def find_used_keys(self, keys: Sequence[IdempotencyKey]) -> list[IdempotencyKey]:
+        """See `DeduplicatingChannel`."""
+        with self.store.read_connection() as db:
+            return [key for key in keys if messages.has_dedup_key(db, key.key)]
+
     def expire_keys(self, keys: Sequence[IdempotencyKey], after_s: int) -> None:
         """See `DeduplicatingChannel`."""
         with self.store.write_transaction() as db:
