@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 
 from celery import states
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.time import maybe_timedelta
 
 from celeriac.coordination import ABSENT, ConditionalWrite
@@ -432,6 +433,8 @@ class TaskDependencyTracker:
         """Return a task's state in the result backend, or PENDING if that fails."""
         try:
             return self._context.read_result_state(task_id)
+        except SoftTimeLimitExceeded:
+            raise
         except Exception:  # Each backend has its own errors. The sweeper asks again.
             return str(states.PENDING)
 
