@@ -56,6 +56,11 @@ def has_user_created_app() -> bool:
     return any(app.set_as_current for app in list(_state._get_active_apps()))
 
 
+def has_created_other_app(app: Celery) -> bool:
+    """Return whether the program has created an app besides this one that makes itself the current app."""
+    return any(other is not app and other.set_as_current for other in list(_state._get_active_apps()))
+
+
 def _is_celery_default_app(app: Any) -> bool:
     return (app.main, app.set_as_current) == ("default", False) and not app.conf.broker_url
 
