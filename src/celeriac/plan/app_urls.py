@@ -11,6 +11,8 @@ from celeriac.plan.brokers import is_host_local_store, make_sqlite_url_absolute,
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import has_only_loopback_hosts
 
+#: The `because` of a plan whose broker is the app's.
+SET_BY_APP = "set by the app"
 _WITHOUT_ADDRESS = re.compile(r"[\w+.-]+://(?:\.\.\.)?")
 #: The schemes that are complete URLs by themselves.
 _NEED_NO_ADDRESS = ("sqs", "django", "memory", "filesystem", "rpc", "disabled", "cache+memory")
@@ -64,7 +66,7 @@ def apply_app_urls(plan: Plan, urls: AppUrls) -> Plan:
             plan,
             broker=urls.broker,
             brokers=(),
-            because="set by the app",
+            because=SET_BY_APP,
             beside_broker=(),
             **dict.fromkeys(moved, ""),
         )

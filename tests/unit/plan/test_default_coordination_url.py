@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.plan import Beat, Plan, Schedule, check
+from celeriac.plan import Beat, Plan, Schedule, check, read_plan
 
 FILE = "sqlite:///.celeriac/records.db"
 
@@ -54,3 +54,11 @@ def test_beats_that_could_each_lead_are_warned_of():
 
 def codes_of(plan: Plan) -> list[str]:
     return [problem.code for problem in check(plan)]
+
+
+@pytest.mark.parametrize(("broker", "is_local"), [("redis://", False), ("amqp://", True)])
+def test_lease_follows_the_broker_whose_address_the_app_supplies(tmp_path, broker, is_local):
+    (tmp_path / "celeriac.toml").write_text(f'[celeriac]\napp = "shop"\nbroker = "{broker}"\n[beat]\n')
+    plan = read_plan(tmp_path, environ={})
+    assert plan.beat.replicas == 1
+    assert ("PLAN-096" in [problem.code for problem in check(plan)]) == is_local

@@ -1,7 +1,14 @@
 """What a plan says of TLS to its servers."""
 
-import pytest
+import ssl
 
+import pytest
+from celery import Celery
+
+import celeriac
+from celeriac.app.checks.certificates import find_unchecked_certificates
+from celeriac.app.checks.verification import require_plan_in_effect
+from celeriac.errors import PlanError
 from celeriac.plan import Plan, check
 
 
@@ -16,3 +23,41 @@ def test_unverified_certificate_is_warned_of_at_its_key(checks):
 def test_client_and_server_certificates_are_set_in_the_url():
     url = "rediss://h/0?ssl_cert_reqs=required&ssl_ca_certs=/a.pem&ssl_certfile=/c.pem&ssl_keyfile=/k.pem"
     assert check(Plan(broker=url)) == []
+
+
+URL = "rediss://127.0.0.1:1/0"
+CHECKED = {"ssl_cert_reqs": ssl.CERT_REQUIRED}
+
+
+def adopted(planned_url: str, **settings) -> Celery:
+    app = Celery(broker=URL, set_as_current=False)
+    app.conf.update(settings)
+    return celeriac.adopt(app, Plan(app="shop", broker=planned_url))
+
+
+@pytest.mark.parametrize(
+    ("planned_url", "settings", "expected"),
+    [
+        (URL, {"broker_use_ssl": CHECKED, "redis_backend_use_ssl": CHECKED}, []),
+        (URL, {"broker_use_ssl": CHECKED, "result_backend": "rediss://127.0.0.1:1/1"}, []),
+        (
+            URL,
+            {"broker_use_ssl": CHECKED, "result_backend": "rediss://127.0.0.1:2/1"},
+            [("PLAN-085", "error")],
+        ),
+        (URL, {"broker_use_ssl": {"ssl_cert_reqs": ssl.CERT_NONE}}, [("PLAN-086", "warning")]),
+        ("rediss://", {}, [("PLAN-085", "warning")]),
+    ],
+)
+def test_tls_settings_of_the_app_count(planned_url, settings, expected):
+    problems = find_unchecked_certificates(adopted(planned_url, **settings))
+    assert [(problem.code, problem.severity) for problem in problems] == expected
+
+
+def test_worker_refuses_a_planned_url_that_neither_it_nor_the_app_secures():
+    with pytest.raises(PlanError, match="PLAN-085"):
+        require_plan_in_effect(adopted(URL))
+
+
+def test_tls_settings_of_the_plan_count():
+    assert check(Plan(broker=URL, celery={"broker_use_ssl": {"ssl_cert_reqs": "required"}})) == []

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 
 from celery import Celery
 
+from celeriac.app.checks.certificates import find_unchecked_certificates
 from celeriac.compat.configuration import uncalled_configuration_handlers
 from celeriac.errors import PlanError
 from celeriac.events import emit
+from celeriac.plan import Beat
 from celeriac.runtime import runtime_of
 from celeriac.tasks.stages import policy_of
 
@@ -25,7 +27,13 @@ _CLEANED_BY_BEAT = (
 
 def find_traps(app: Celery) -> list[PlanError]:
     """Return the warnings for an app whose task modules have been imported."""
-    return [*_find_late_handlers(app), *_find_unexpiring_results(app), *_find_undeclared_limits(app)]
+    return [
+        *_find_late_handlers(app),
+        *_find_unexpiring_results(app),
+        *_find_unsent_schedules(app),
+        *find_unchecked_certificates(app),
+        *_find_undeclared_limits(app),
+    ]
 
 
 def warn_of_traps(app: Celery, *, is_beat: bool = False) -> None:
@@ -77,3 +85,17 @@ def _find_undeclared_limits(app: Celery) -> Iterator[PlanError]:
                 fix=f"add [limits.{limit}], or use a declared limit",
                 severity="warning",
             )
+
+
+def _find_unsent_schedules(app: Celery) -> Iterator[PlanError]:
+    plan = runtime_of(app).plan
+    if plan.schedules or plan.beat.replicas is not None:
+        return
+    if plan.beat != Beat() and app.conf.beat_schedule:
+        yield PlanError(
+            "PLAN-414",
+            "the app has schedules in its code, but [beat] sets no replicas, so `celeriac up` starts no beat for them.",
+            at=f"{plan.source or 'Plan'}, [beat]",
+            fix="add replicas = 1, or replicas = 0 if a beat runs elsewhere",
+            severity="warning",
+        )

@@ -260,12 +260,14 @@ def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleCompariso
 
 
 def _verify_plan(app: Any, snapshot: AppSnapshot) -> None:
+    from celeriac.app.checks.certificates import find_unchecked_certificates  # noqa: PLC0415
     from celeriac.app.checks.misrouting import other_apps_with_tasks  # noqa: PLC0415 - only with a plan
     from celeriac.app.checks.verification import find_unapplied_settings  # noqa: PLC0415
 
     snapshot.second_apps = list(other_apps_with_tasks(app, app.celeriac.plan).values())
+    refusals = [problem for problem in find_unchecked_certificates(app) if problem.severity == "error"]
     snapshot.unapplied = [
-        (f"{error.code} {error.message}", error.fix) for error in find_unapplied_settings(app)
+        (f"{error.code} {error.message}", error.fix) for error in (*find_unapplied_settings(app), *refusals)
     ]
 
 

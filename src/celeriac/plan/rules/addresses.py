@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections import Counter
+from collections.abc import Mapping
+from typing import Any
 from urllib.parse import parse_qsl, quote, urlsplit
 
-from celeriac.plan.app_urls import lacks_address
+from celeriac.plan.app_urls import SET_BY_APP, lacks_address
 from celeriac.plan.brokers import (
     BROKERS,
     STOCK_REDIS_TRANSPORTS,
     capabilities_of,
+    default_coordination_url,
     describe_scheme,
     is_host_local_store,
     is_postgres_url,
@@ -21,7 +24,7 @@ from celeriac.plan.brokers import (
 from celeriac.plan.model import Plan, queues_receiving_prioritized_tasks, rabbitmq_queue_type
 from celeriac.plan.needs import DEFAULT_PORTS, parse_hosts_and_ports
 from celeriac.plan.postgres import parse_url
-from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, truncate_text
+from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.stores import main_stores_of, stores_of
 
 #: The result backend schemes of Celery 5.7 and Celeriac.
@@ -79,7 +82,12 @@ _HOST_AND_PORT = re.compile(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
 
 def has_shared_broker_but_local_coordination(plan: Plan) -> bool:
     """Return whether the broker can be shared between hosts, but the coordination store is local to one host."""
-    return is_host_local_store(plan.coordination) and not all(map(is_host_local_store, plan.broker_urls))
+    coordination = plan.coordination
+    is_left_to_app = plan.app is not None and lacks_address(plan.broker)
+    if is_left_to_app and coordination == default_coordination_url(plan.broker, plan.state):
+        # The store will be derived again from the address that the app supplies.
+        coordination = default_coordination_url(f"{scheme_of(plan.broker)}://host", plan.state)
+    return is_host_local_store(coordination) and not all(map(is_host_local_store, plan.broker_urls))
 
 
 def validate_broker_and_store_urls(plan: Plan, report: ProblemReport) -> None:
@@ -332,28 +340,62 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
     if plan.results not in plan.broker_urls:
         urls_by_path.append((("results",), plan.results))
     for path, url in urls_by_path:
-        if lacks_address(url):
-            continue
-        if describe_scheme(url).needs_cert_reqs and "ssl_cert_reqs=" not in url.partition("?")[2]:
-            report.add(
-                path,
-                "PLAN-085",
-                "this rediss URL does not set ssl_cert_reqs, so the certificate is not checked.",
-                known=["ssl_cert_reqs=required", "ssl_cert_reqs=optional", "ssl_cert_reqs=none"],
-                fix="end the URL in ?ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA; "
-                "a provider that publishes no CA, such as Heroku, needs ?ssl_cert_reqs=none",
-            )
+        if re.search(r"[?&]ssl_cert_reqs=(CERT_)?NONE(&|$)", url, re.IGNORECASE):
+            _warn_of_unchecked_certificate(report, path, "write ssl_cert_reqs=required")
+    # An app can have TLS settings of its own, so it is checked once it has been imported.
+    if plan.app is None:
+        check_tls_settings(plan, plan.celery, report)
 
-        elif re.search(r"[?&]ssl_cert_reqs=(CERT_)?NONE(&|$)", url, re.IGNORECASE):
-            report.add(
-                path,
-                "PLAN-086",
-                "the server's certificate is not checked: "
-                "an attacker on the network can read and change the traffic.",
-                fix="write ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA, "
-                "unless your provider publishes no CA",
-                severity="warning",
-            )
+
+def check_tls_settings(plan: Plan, settings: Mapping[str, Any], report: ProblemReport) -> None:
+    """Report the rediss URLs without `ssl_cert_reqs` for which the Celery settings check no certificate either."""
+    for url in dict.fromkeys(plan.broker_urls):
+        _check_tls_setting(plan, report, ("broker",), url, settings, "broker_use_ssl")
+    has_inherited = bool(settings.get("broker_use_ssl")) and _is_on_broker_server(plan, plan.results)
+    is_like_broker = has_inherited or plan.results in plan.broker_urls
+    if settings.get("redis_backend_use_ssl") or not is_like_broker:
+        _check_tls_setting(plan, report, ("results",), plan.results, settings, "redis_backend_use_ssl")
+
+
+def _is_on_broker_server(plan: Plan, url: str) -> bool:
+    def server(url: str) -> str:
+        return re.split("[/?]", url.partition("://")[2])[0].rpartition("@")[2]
+
+    return server(url) in map(server, plan.broker_urls)
+
+
+def _check_tls_setting(
+    plan: Plan, report: ProblemReport, path: PlanPath, url: str, settings: Mapping[str, Any], setting: str
+) -> None:
+    if lacks_address(url) or not describe_scheme(url).needs_cert_reqs:
+        return
+    if "ssl_cert_reqs=" in url.partition("?")[2]:
+        return
+    options = settings.get(setting)
+    if not (isinstance(options, Mapping) and options):
+        report.add(
+            path,
+            "PLAN-085",
+            "this rediss URL does not set ssl_cert_reqs, so the certificate is not checked.",
+            ending=f"There is no {setting} setting either.",
+            known=["ssl_cert_reqs=required", "ssl_cert_reqs=optional", "ssl_cert_reqs=none"],
+            fix="end the URL in ?ssl_cert_reqs=required, with &ssl_ca_certs=/path for a private CA; "
+            "a provider that publishes no CA, such as Heroku, needs ?ssl_cert_reqs=none",
+            # Stock Celery runs with such a URL, and the plan does not contain this one.
+            severity="warning" if plan.because == SET_BY_APP else "error",
+        )
+    elif options.get("ssl_cert_reqs", "required") in (None, 0, "none", "CERT_NONE"):
+        _warn_of_unchecked_certificate(report, path, f"set ssl_cert_reqs in {setting} to ssl.CERT_REQUIRED")
+
+
+def _warn_of_unchecked_certificate(report: ProblemReport, path: PlanPath, change: str) -> None:
+    report.add(
+        path,
+        "PLAN-086",
+        "the server's certificate is not checked: an attacker on the network can read and change the traffic.",
+        fix=f"{change}, with ssl_ca_certs for a private CA, unless your provider publishes no CA",
+        severity="warning",
+    )
 
 
 def _check_sqlite_version(plan: Plan, report: ProblemReport) -> None:
