@@ -1,0 +1,52 @@
+"""A cache that can flush the database of a store is reported."""
+
+from __future__ import annotations
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+from flask import Flask
+
+from celeriac.app.checks.caches import find_caches_beside_stores
+from celeriac.plan import Plan
+
+REDIS_CACHE = "django.core.cache.backends.redis.RedisCache"
+
+
+def warnings(broker: str) -> list[str]:
+    return [str(warning) for warning in find_caches_beside_stores(Plan(broker=broker))]
+
+
+@pytest.mark.parametrize(
+    ("broker", "cache", "is_shared"),
+    [
+        ("redis://localhost:1", {"LOCATION": "redis://:s3cret@127.0.0.1:1/0"}, True),
+        ("redis://localhost:1/2", {"LOCATION": ["redis://localhost:1?db=2", "redis://localhost:2"]}, True),
+        ("redis://localhost:1/2", {"LOCATION": "redis://localhost:1", "OPTIONS": {"db": "2"}}, True),
+        ("redis+socket:///shop.sock?virtual_host=3", {"LOCATION": "unix:///shop.sock?db=3"}, True),
+        ("redis://localhost:1/0", {"LOCATION": "redis://localhost:1/1"}, False),
+        ("redis://localhost:1/0", {"LOCATION": "redis://localhost:2/0"}, False),
+        ("redis://localhost:1/0", {"LOCATION": "redis://localhost:port"}, False),
+        ("redis://localhost:1/0", {"LOCATION": "redis://localhost:1/0", "BACKEND": "DummyCache"}, False),
+    ],
+)
+def test_django_cache_is_compared_by_server_and_database(monkeypatch, broker, cache, is_shared):
+    settings = SimpleNamespace(configured=True, CACHES={"pages": {"BACKEND": REDIS_CACHE, **cache}})
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+    found = warnings(broker)
+    assert len(found) == is_shared
+    assert all('CACHES["pages"]' in text and "the broker" in text and "s3cret" not in text for text in found)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "danger"), [("", "cache.clear() deletes"), ("shop", "only CACHE_KEY_PREFIX")]
+)
+def test_cache_of_any_flask_application_is_found(prefix, danger):
+    site = Flask("site")
+    site.config.update(CACHE_TYPE="RedisCache", CACHE_REDIS_PORT=1, CACHE_REDIS_DB=7, CACHE_KEY_PREFIX=prefix)
+    found = warnings("redis://localhost:1/7")
+    assert warnings("redis://localhost:1/8") == []
+    site.config.clear()
+    assert len(found) == 1
+    assert danger in found[0]
