@@ -52,17 +52,17 @@ def test_every_command_on_the_page_works_as_documented(shop, eventually):
 
     failed = shop.run(*shell, typed[3])
     assert failed.returncode == 1
-    assert "ValueError: could not convert string to float: '12,50'" in failed.stderr
+    assert "No such file or directory: 'task.py'" in failed.stderr
 
-    eventually(lambda: "shop_tasks.price_in_cents" in shop.celeriac("dead", "list").stdout)
+    eventually(lambda: "tasks.count_lines" in shop.celeriac("dead", "list").stdout)
     listed = shop.run(*shell, typed[4])
-    assert "shop_tasks.price_in_cents" in listed.stdout, listed.stderr
+    assert "tasks.count_lines" in listed.stdout, listed.stderr
     letter = LETTER.search(listed.stdout)
     assert letter, listed.stdout
 
     for command in typed[5:]:
         if "TASK" in command:
-            task = shop.celeriac("send", "shop_tasks.add", "1", "2").stdout.strip()
+            task = shop.celeriac("send", "tasks.add", "1", "2").stdout.strip()
             command = command.replace("TASK", task)  # noqa: PLW2901
         ran = shop.run(*shell, command.replace("LETTER", letter[0]))
         assert ran.returncode == 0, f"{command}\n{ran.stdout}{ran.stderr}"

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, Protocol, TypeVar, overload
 
-from celery import Celery, shared_task
+from celery import Celery, current_app, shared_task
 from celery.local import Proxy
 
 from celeriac.compat.celery import current_task, has_user_created_app, unproxy
@@ -126,7 +127,40 @@ def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = 
         raise TypeError('@celeriac.task takes only keyword options, such as @celeriac.task(name="shop.add")')
     if app is not None:
         return app.task(**options, **_METHODS)(function)
+    _offer_app_to_celery_command(function.__module__)
     return Proxy(_resolve_shared_task, (shared_task(**options, **_METHODS)(function),))
+
+
+def is_celeriac_task(candidate: Any) -> bool:
+    """Return whether a task was defined with `@celeriac.task`."""
+    return hasattr(candidate, "adelay")
+
+
+def _offer_app_to_celery_command(module_name: str) -> None:
+    """Let `celery -A MODULE` find the plan's app in a task module, if the program creates no app itself.
+
+    Celery looks for the variable `app`, and then for `celery`. Other programs never get here.
+    """
+    module = sys.modules.get(module_name)
+    if module is None or "celery.bin.celery" not in sys.modules:
+        return
+    # In a package, `celery` may be a module that has not been imported yet.
+    if not vars(module).keys().isdisjoint(("__getattr__", "__path__")):
+        return
+
+    def find_app(name: str) -> Celery:
+        if name != "celery" or has_user_created_app():
+            raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
+        from celeriac.app.setup.loading import load_default_app  # noqa: PLC0415 - declaring a task stays cheap
+
+        # The plan may name this module as its app.
+        del vars(module)["__getattr__"]
+        load_default_app()
+        app: Celery = unproxy(current_app)
+        vars(module)[name] = app
+        return app
+
+    vars(module)["__getattr__"] = find_app
 
 
 def _resolve_shared_task(shared: Any) -> Any:

@@ -12,6 +12,7 @@ from support.messages import take_all
 from support.project import PLAN, TASKS
 
 OTHER_APP = 'from celery import Celery\n\nother = Celery("other", broker="memory://")\n'
+CREATE_APP = "import celeriac\napp = celeriac.create_app()\n"
 NOISY_TASKS = f"""\
 import atexit, logging, os, sys
 from celery import signals
@@ -51,7 +52,25 @@ def test_foreign_apps_and_unknown_tasks_of_a_running_worker_are_explained(projec
 def test_client_app_without_tasks_is_not_reported(project):
     client = OTHER_APP.replace('"memory://"', '"memory://", set_as_current=False')
 
-    assert problems(project(tasks=client + TASKS)) == []
+    assert problems(project(tasks=CREATE_APP + client + TASKS)) == []
+
+
+def test_shared_task_without_an_app_is_reported_with_the_line_to_add(project):
+    shop = project()
+
+    (problem,) = problems(shop)
+    assert (problem["code"], problem["at"]) == ("PLAN-413", "shop_tasks")
+    assert "app = celeriac.create_app()" in problem["fix"]
+    shop.start_celeriac("worker", "web").wait_for_log("PLAN-413")
+
+
+def test_celery_command_finds_the_plans_app_in_a_task_module(project):
+    shop = project(tasks="import celeriac\n\n@celeriac.task\ndef add(x, y):\n    return x + y\n")
+    shop.start_celery("-A", "shop_tasks", "worker", "-c", "1", "-l", "INFO").wait_for_log(" ready.")
+
+    sent = shop.run("python", "-c", "import shop_tasks; print(shop_tasks.add.delay(2, 3).get(60))")
+
+    assert sent.stdout == "5\n", sent.stderr
 
 
 def test_check_warns_of_a_plan_without_pools_or_tasks(project):

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from celery import Celery, Task
 from celery.local import Proxy
 
+from celeriac.app.decorator import is_celeriac_task
+from celeriac.compat.celery import has_created_other_app
 from celeriac.errors import PlanError
 from celeriac.plan import Plan
 from celeriac.runtime import Runtime
@@ -33,6 +35,31 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
         )
         for other, path in other_apps_with_tasks(app, plan).items()
         if path.partition(":")[0] not in pool_modules
+    ]
+
+
+def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
+    """Return a warning if the plan's modules use `@shared_task`, and importing them creates no app.
+
+    Celeriac's commands create the app before they import the tasks, but a sender that imports only the tasks gets
+    Celery's fallback app. The task modules must already be imported.
+    """
+    if plan.app is not None or has_created_other_app(app):
+        return []
+    modules = [
+        name for name in plan.imports if any(not is_celeriac_task(task) for task in _tasks_in_module(name))
+    ]
+    if not modules:
+        return []
+    return [
+        PlanError(
+            "PLAN-413",
+            "@shared_task does not load the plan. Unless a sender creates the app itself, its delay() goes to "
+            "Celery's default broker, a RabbitMQ on localhost, and `celery -A` finds no app.",
+            at=", ".join(modules),
+            fix="add `import celeriac; app = celeriac.create_app()` above the tasks, or use @celeriac.task",
+            severity="warning",
+        )
     ]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from celery import Celery, concurrency, signals
 
-from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps
+from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
 from celeriac.app.setup.adoption import adopt
 from celeriac.app.setup.factory import create_app
 from celeriac.compat.app_lookup import find_app
@@ -75,12 +75,12 @@ def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:
         options = {**app.conf.broker_transport_options, "queue_order_strategy": order}
         write_settings(app.conf, broker_transport_options=options)
 
-    def warn_of_other_apps_that_own_tasks(**_: Any) -> None:
-        for problem in check_tasks_owned_by_other_apps(app, plan):
+    def warn_of_misrouted_tasks(**_: Any) -> None:
+        for problem in (*check_tasks_owned_by_other_apps(app, plan), *check_tasks_without_app(app, plan)):
             emit("app", "app.misconfigured", problem=f"{problem.code} {problem.message} Fix: {problem.fix}")
 
     if plan.pools[pool].app is None:
-        signals.worker_ready.connect(warn_of_other_apps_that_own_tasks, weak=False)
+        signals.worker_ready.connect(warn_of_misrouted_tasks, weak=False)
 
 
 def _import_celery_app(path: str, plan: Plan) -> Celery:
