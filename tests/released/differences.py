@@ -47,7 +47,24 @@ class Difference(NamedTuple):
 
 
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
-EXPECTED: dict[str, Difference] = {}
+EXPECTED: dict[str, Difference] = {
+    **{
+        f"test_worker_command_is_found_in_every_kind_of_file[{variant}\\n]": Difference(
+            "not enough values to unpack",
+            "The file is a fragment that starts nothing, so `adopt` asks about it.",
+        )
+        for variant in (
+            "docker-compose.yml-    command: celery -A shop worker --queues=high,low --concurrency=4",
+            'docker-compose.yml-    command: ["celery", "-A", "shop", "worker", "-Q", "high,low", "-c", "4"]',
+            "docker-compose.yml-    command: bash -c 'sleep 1 && celery -A shop worker -Qhigh,low -c4'",
+            "workers.conf-command=celery -A shop worker -Q high,low -c 4",
+            'package.json-  "worker": "celery -A shop worker -Q high,low -c 4",',
+        )
+    },
+    "test_client_app_without_tasks_is_not_reported": Difference(
+        "PLAN-413", "Its `@shared_task` has no app, of which `check` now warns."
+    ),
+}
 
 
 @pytest.hookimpl(wrapper=True)

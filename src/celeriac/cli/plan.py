@@ -285,6 +285,7 @@ def _run_checks(
     ignored_queues: tuple[str, ...],
     ignored_tasks: tuple[str, ...],
 ) -> tuple[list[CeleriacError], ReleaseReport | None]:
+    from celeriac.app.checks.misrouting import check_tasks_without_app
     from celeriac.executors.fork_hazards import find_fork_hazards
 
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
@@ -294,6 +295,7 @@ def _run_checks(
 
     if can_use_app():
         problems += find_fork_hazards(project.declared_plan, project.app())
+        problems += check_tasks_without_app(project.app(), project.declared_plan)
     release = None
     if pending:
         release = _check_release(project, problems, ignored_queues, ignored_tasks)
@@ -390,6 +392,7 @@ def problem_severity(problem: CeleriacError) -> str:
 
 def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
+    from celeriac.app.checks.caches import find_caches_beside_stores
     from celeriac.app.checks.ineffective_setups import find_traps
     from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps
     from celeriac.app.checks.policies import find_policy_problems
@@ -398,7 +401,6 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
     from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
     from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
     from celeriac.plan import check, check_schedule_arguments
-    from celeriac.plan.brokers import scheme_of
     from celeriac.steps.journals.local_store_warning import find_checkpoints_on_one_host
     from celeriac.tasks.former_names import former_names_of, validate_former_names
 
@@ -412,8 +414,8 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         app = project.app(with_tasks=True)
         policy_problems = find_policy_problems(app)
         validate_former_names(app)
-        if not plan.brokers and scheme_of(project.plan.broker) != scheme_of(plan.broker):
-            # The plan's features must work on the broker that is really used.
+        if not plan.brokers:
+            # The rules must judge the addresses that are really used.
             plan = project.plan
     except CeleriacError as error:
         return [error, *check(plan, installed=True)]
@@ -434,6 +436,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
         *check_tasks_owned_by_other_apps(app, plan),
         *find_unapplied_settings(app),
         *find_traps(app),
+        *find_caches_beside_stores(plan),
         *_warnings_for_missing_pools_or_tasks(plan, tasks),
     ]
 

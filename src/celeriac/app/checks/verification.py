@@ -12,6 +12,7 @@ from typing import Any
 from celery import Celery, bootsteps
 from celery.utils.functional import maybe_list
 
+from celeriac.app.checks.certificates import require_tls_settings
 from celeriac.app.checks.ineffective_setups import warn_of_traps
 from celeriac.app.checks.policies import warn_of_policy_problems
 from celeriac.app.setup.connection_settings import planned_transport_options
@@ -81,9 +82,10 @@ def _names_in(value: Any) -> Any:
 
 
 def require_plan_in_effect(app: Celery) -> None:
-    """Raise `AppError` if the app has lost something that its plan sets."""
+    """Raise `AppError` if the app has lost something that its plan sets, or `PlanError` if it lacks TLS settings."""
     if errors := find_lost_settings(app):
         raise errors[0]
+    require_tls_settings(app)
 
 
 class VerificationStep(bootsteps.Step):
