@@ -159,6 +159,28 @@ answer["deferred"] = deferred.started_at >= began + timedelta(seconds=1)
 
 
 @pytest.mark.full
+def test_a_policy_finds_the_positional_arguments_that_follow_the_context(project):
+    plan = PLAN + '\n[tasks."shop.tasks.spend"]\nrates = { tokens = "10/h" }\ncost = { tokens = "size" }\n'
+    plan += '[tasks."shop.tasks.*"]\nkey = "customer"\nconcurrency = 1\n'
+    site = DjangoSite(project(plan=plan), SETTINGS)
+    site.project.write(
+        "shop/tasks.py", JOBS + "@task(takes_context=True)\ndef spend(context, name, size): ...\n"
+    )
+    answer = site.ask("""
+from celeriac.errors import WrongCall
+from shop import tasks
+
+answer = [tasks.spend.enqueue("a", 10).status]
+try:
+    tasks.spend.enqueue("a", 11)
+except WrongCall as error:
+    answer.append("11" in error.message)
+# Neither wrong arguments nor a key that the task lacks keep it from being sent.
+answer.append(tasks.greet.enqueue("too", "many").status)
+""")
+    assert answer == ["READY", True, "READY"]
+
+
 def test_unsupported_queues_and_priorities_are_rejected(project):
     site = make(project, SETTINGS.replace('"low"', '"low", "nowhere"'))
     checked = site.manage("check")

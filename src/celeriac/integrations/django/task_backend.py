@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from inspect import Parameter, Signature, signature
 from typing import Any
 
 import msgspec
@@ -311,7 +312,22 @@ def _register_celery_task(task: Task) -> None:
         task.func.__name__,
         task.func.__doc__,
     )
-    shared_task(name=name, bind=True, base=_TaskSendingDjangoFinishedSignal)(run_django_task)
+    run_django_task.__signature__ = _signature_as_celery_task(task)  # type: ignore[attr-defined]
+    # As with Django's own backends, wrong arguments fail the task and not `enqueue`.
+    shared_task(name=name, bind=True, typing=False, base=_TaskSendingDjangoFinishedSignal)(run_django_task)
+
+
+def _signature_as_celery_task(task: Task) -> Signature:
+    """Return the signature in which a policy's `key` and `cost` find their arguments."""
+    # A decorator may add arguments, so the function beneath it does not show their positions.
+    parameters = list(signature(task.func, follow_wrapped=False).parameters.values())
+    if task.takes_context and parameters[0].kind is not Parameter.VAR_POSITIONAL:
+        del parameters[0]
+    kinds = {parameter.kind for parameter in parameters}
+    if Parameter.VAR_KEYWORD not in kinds:
+        # A glob's key need not be a parameter of every task that it matches.
+        parameters.append(Parameter("celeriac_keywords", Parameter.VAR_KEYWORD))
+    return Signature([Parameter("celeriac_task", Parameter.POSITIONAL_ONLY), *parameters])
 
 
 def _metadata_from_request(request: Any, task: Task) -> TaskMetadata:
