@@ -24,6 +24,8 @@ FOLDER = ROOT / "build" / "release-check"
 RELEASED = "tests/released"
 UPGRADES = "tests/acceptance/test_rolling_upgrade.py"
 COMBINATION = "tests/combination"
+#: The table of calls on the other brokers is part of the combination stage. `make previous-release` runs this part.
+EARLIER_TABLES = f"{COMBINATION}/test_calls_table.py::test_earlier_release_differs_only_in_the_recorded_cells"
 FAULTS = (
     "tests/soak/test_worker_kills.py",
     "tests/network/test_network_faults.py",
@@ -45,7 +47,9 @@ STAGES = {
     "package": "make package docs check-macos",
     "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
     "released": pytest_command("test", "--full", RELEASED),
-    "combination": pytest_command("test-integration", "--omitted", COMBINATION),
+    "combination": pytest_command(
+        "test-integration", "--omitted", f"--deselect={EARLIER_TABLES}", COMBINATION
+    ),
     "upgrades": pytest_command("test-integration", "--omitted", "--variants=8", UPGRADES),
     "faults": pytest_command("test-integration", "--full", *FAULTS),
     "omitted-long": pytest_command("test-integration", *OMITTED, "--variants=1"),

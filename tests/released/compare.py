@@ -3,27 +3,30 @@
     make previous-release [ARGS="options for pytest"]
 
 The tests run in build/previous-release. `differences.py` lists those that are expected to fail.
+
+The current table of calls then runs on the source of earlier releases. `tests/combination/calls/table.py` lists the
+cells that differ.
 """
 
 from __future__ import annotations
 
 import ast
-import io
 import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from collections.abc import Container, Mapping
 from pathlib import Path
 
+import pytest
+
 from released import differences
-from released.releases import PREVIOUS_RELEASE, REPOSITORY
-from support.archives import extract
+from released.releases import PREVIOUS_RELEASE, REPOSITORY, unpack
 
 CHECKOUT = REPOSITORY / "build" / "previous-release"
 #: The quickest come first. The other directories hold simulations of private code, or need hours or containers.
 DIRECTORIES = ("unit", "contract", "examples", "acceptance", "integration")
+TABLE_TEST = "tests/combination/test_calls_table.py::test_earlier_release_differs_only_in_the_recorded_cells"
 
 
 def imports_only_public_names(source: str, public: Mapping[str, Container[str]]) -> bool:
@@ -43,10 +46,7 @@ def imports_only_public_names(source: str, public: Mapping[str, Container[str]])
 def _check_out() -> None:
     """Unpack the previous release, with the current package in place of its own."""
     shutil.rmtree(CHECKOUT, ignore_errors=True)
-    command = ["git", "archive", PREVIOUS_RELEASE.commit]
-    packed = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, check=True).stdout
-    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        extract(archive, CHECKOUT)
+    unpack(PREVIOUS_RELEASE.commit, CHECKOUT)
     shutil.rmtree(CHECKOUT / "src")
     shutil.copytree(REPOSITORY / "src", CHECKOUT / "src")
     shutil.copy(differences.__file__, CHECKOUT / "expected_differences.py")
@@ -64,7 +64,7 @@ def _select_files() -> list[Path]:
     return selected
 
 
-def main(options: list[str]) -> int:
+def _run_previous_tests(options: list[str]) -> int:
     _check_out()
     command = [
         sys.executable,
@@ -76,6 +76,17 @@ def main(options: list[str]) -> int:
     ]
     environ = {**os.environ, "PYTHONPATH": str(CHECKOUT / "src")}
     return subprocess.call([*command, *options, *map(str, _select_files())], cwd=CHECKOUT, env=environ)
+
+
+def main(options: list[str]) -> int:
+    exit_codes = {
+        _run_previous_tests(options),
+        subprocess.call([sys.executable, "-m", "pytest", *options, TABLE_TEST], cwd=REPOSITORY),
+    }
+    # An option such as -k may select tests in only one of the two runs.
+    if len(exit_codes) > 1:
+        exit_codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
+    return max(exit_codes)
 
 
 if __name__ == "__main__":

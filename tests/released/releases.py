@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import json
+import subprocess
+import tarfile
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from support.archives import extract
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
@@ -30,3 +35,11 @@ class Release(NamedTuple):
 RELEASES = [Release(*line.split()) for line in INDEX.read_text().splitlines()]
 #: The newest release that has a version.
 PREVIOUS_RELEASE = next(release for release in reversed(RELEASES) if release.version)
+
+
+def unpack(commit: str, folder: Path, *paths: str) -> None:
+    """Write a commit's files, or only those under `paths`, to a folder."""
+    command = ["git", "archive", commit, *paths]
+    packed = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, check=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        extract(archive, folder)

@@ -1,0 +1,315 @@
+"""What each cell of the table must show. A policy applies, unless `EXEMPTIONS` says why it does not.
+
+A cell changes only to correct a wrong result, and `CHANGES` then records what earlier releases showed.
+`scripts/calls_reference.py` writes the manual's page from the exemptions, so their reasons are written for users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import product
+from typing import NamedTuple
+
+from calls.columns import COLUMNS, Outcome
+
+
+class Cells(NamedTuple):
+    """Some rows and columns, whose cells have the same outcome for the same reason."""
+
+    ways: tuple[str, ...]
+    columns: tuple[str, ...]
+    outcome: Outcome
+    reason: str
+
+    def pairs(self) -> Iterator[tuple[str, str]]:
+        return product(self.ways, self.columns)
+
+
+ITEMS = ("map", "starmap", "chunks")
+ERRBACKS = ("errback", "bound_errback", "error_handler")
+APPLIED = ("apply", "apply_outside")
+RETRIES = (
+    "policy_retry",
+    "own_retry",
+    "autoretry",
+    "uncounted_retry",
+    "outbox_retry",
+    "uncounted_outbox_retry",
+)
+#: The calls that need a run and a result of their own.
+NEVER_MERGED = (
+    *("task_id", "with_link", "with_link_error", "after", "wait_for", "beat", "django"),
+    *("chain_first", "chain_middle", "chain_last", "group", "chord_header", "chord_body"),
+    *("links", "replace", "call"),
+)
+PERMITS = ("concurrency", "key", "key_position", "limit")
+RATES = ("rate", "rates")
+ROUTE = ("queue", "priority", "max_length")
+TIME_LIMITS = ("time_limit", "soft_time_limit")
+#: All that needs a worker to receive the call, or Celery to run it as a task.
+OF_A_TASK = (
+    *ROUTE,
+    *TIME_LIMITS,
+    *PERMITS,
+    *RATES,
+    *("expires", "retry", "dead_letter", "breaker", "ordered", "batch", "unique", "debounce"),
+)
+
+#: The cells in which a policy does not simply apply, under the headings of the manual's page.
+EXEMPTIONS = {
+    "Calls that are never merged": (
+        Cells(
+            NEVER_MERGED,
+            ("unique",),
+            Outcome.SERIALIZED,
+            "The call runs after an equal one, instead of being merged with it, because it has its own id, or "
+            "other work depends on it.",
+        ),
+        Cells(
+            NEVER_MERGED,
+            ("debounce",),
+            Outcome.IGNORED,
+            "Each call runs, without a quiet period, for the same reason.",
+        ),
+        Cells(
+            ("send_task", "stock", "outbox"),
+            ("unique",),
+            Outcome.SERIALIZED,
+            "The call runs after an equal one. `send_task` and stock Celery do not look for duplicates, and a call "
+            "in the outbox may still be rolled back.",
+        ),
+        Cells(
+            ("send_task", "stock", "outbox"),
+            ("debounce",),
+            Outcome.IGNORED,
+            "Each call runs, without a quiet period, for the same reasons.",
+        ),
+        Cells(
+            ("countdown", "eta"),
+            ("debounce",),
+            Outcome.IGNORED,
+            "Each call runs at the time that it asks for.",
+        ),
+        Cells(
+            ("with_link", "with_link_error", "chain_first", "chain_middle", "chord_header", "call"),
+            ("batch",),
+            Outcome.IGNORED,
+            "The call runs as a batch of one, because other work depends on its own result.",
+        ),
+    ),
+    "Calls that choose for themselves": (
+        Cells(
+            ("own_options",),
+            (*ROUTE, *TIME_LIMITS, "expires", "results"),
+            Outcome.IGNORED,
+            "The call's option takes precedence.",
+        ),
+        Cells(
+            ("own_key",),
+            ("key", "key_position"),
+            Outcome.ONE_KEY,
+            "The limits count by the given key, instead of by the argument.",
+        ),
+    ),
+    "Senders that do not use the whole policy": (
+        Cells(
+            ("stock",),
+            ("queue", "priority", "expires"),
+            Outcome.IGNORED,
+            "Only a sender can set these, and this one has no plan. Configure them in its own app.",
+        ),
+        Cells(
+            ("stock",),
+            ("encrypt",),
+            Outcome.REFUSED,
+            "The message is not encrypted, so it becomes a dead letter, unless "
+            '[`unprotected = "accept"`](../how-to/secure-tasks.md#enable-security-in-a-running-system).',
+        ),
+        Cells(
+            ("stock", "send_task", "beat", "django"),
+            ("pickle",),
+            Outcome.IGNORED,
+            "The arguments are serialized as JSON.",
+        ),
+        Cells(
+            ("chain_middle", "chain_last", "chord_body", "link", "links", *ERRBACKS, *ITEMS),
+            ("pickle",),
+            Outcome.IGNORED,
+            "The arguments travel as JSON, inside the message of another task.",
+        ),
+        Cells(
+            ("beat",),
+            ("former_names",),
+            Outcome.REFUSED,
+            "`set_schedule` accepts only a task's current name. Existing schedules follow a rename.",
+        ),
+    ),
+    "Calls that a full queue accepts": (
+        Cells(
+            (*RETRIES, "deferral", "replay", "chord_body", "call"),
+            ("max_length",),
+            Outcome.IGNORED,
+            "The call continues work that was already accepted. RabbitMQ "
+            "[makes no such exception](../how-to/full-queues.md).",
+        ),
+        Cells(
+            ("beat",),
+            ("max_length",),
+            Outcome.IGNORED,
+            "Except on RabbitMQ, an occurrence is sent even if its queue is full. To keep runs from piling up, set "
+            "the schedule's `overlap`.",
+        ),
+    ),
+    "Replays": (
+        Cells(
+            ("replay",),
+            ("expires",),
+            Outcome.IGNORED,
+            "A replay has no expiry, since the original one may be over.",
+        ),
+    ),
+    "Calls without a message of their own": (
+        Cells(
+            ("function",),
+            OF_A_TASK,
+            Outcome.IGNORED,
+            "Only the function runs, as part of its caller.",
+        ),
+        Cells(
+            ("error_handler",),
+            OF_A_TASK,
+            Outcome.IGNORED,
+            "Celery calls it as a function, because its arguments cannot be serialized. The worker logs a warning "
+            "about its limits and retries. To apply the policy, link it with `.si()`.",
+        ),
+        Cells(
+            APPLIED,
+            (*ROUTE, *TIME_LIMITS, "expires", "batch", "debounce"),
+            Outcome.IGNORED,
+            "The task runs at once in its caller's process, under its caller's time limits. A batch task gets a "
+            "batch of one.",
+        ),
+        Cells(
+            APPLIED,
+            ("dead_letter", "ordered"),
+            Outcome.IGNORED,
+            "A failure goes to the caller. It leaves no dead letter, so later calls have none to wait for.",
+        ),
+        Cells(
+            ("apply",),
+            ("unique",),
+            Outcome.SERIALIZED,
+            "The call waits for an equal one to end, and then runs.",
+        ),
+        Cells(
+            ("apply_outside",),
+            (*PERMITS, "unique"),
+            Outcome.REFUSED,
+            "The call fails instead of waiting for a permit or for an equal call.",
+        ),
+    ),
+    "Items of `map`, `starmap` and `chunks`": (
+        Cells(
+            ITEMS,
+            (*TIME_LIMITS, "expires", "ordered", "batch", "debounce"),
+            Outcome.IGNORED,
+            "The items share one message, and these keys need a message for each call. The worker logs a warning. To "
+            "apply them, send the items as a group. A batch task takes each item for a whole batch, and runs it "
+            "without limits or retries.",
+        ),
+        Cells(
+            ITEMS, ("unique",), Outcome.SERIALIZED, "An item waits for an equal call to end, and then runs."
+        ),
+        Cells(
+            ITEMS,
+            ("dead_letter", "results"),
+            Outcome.IGNORED,
+            "The result and the dead letter are those of Celery's own task, which runs the items. An item that "
+            "fails permanently ends that task, so the later items do not run.",
+        ),
+    ),
+}
+
+#: The earlier releases on which `make previous-release` observes the table, by commit.
+RELEASES = {"533ec291": "533ec291", "0.5.0": "1414835c"}
+#: The columns whose keys those releases do not have.
+NEW_COLUMNS = ("key_position",)
+_SENT_AS_GROUP = "Celery sent an errback as a member of a group, although nothing waits for that group."
+_DERIVED_ID = "The id that a link is given looked like the caller's choice."
+#: The cells that were wrong in both of them.
+_WRONG_UNTIL_0_6 = (
+    Cells(
+        ("errback",),
+        OF_A_TASK,
+        Outcome.IGNORED,
+        "Celery called an immutable errback as a function, so its work was lost if it failed.",
+    ),
+    Cells(("bound_errback",), ("unique",), Outcome.SERIALIZED, _SENT_AS_GROUP),
+    Cells(("bound_errback",), ("debounce",), Outcome.IGNORED, _SENT_AS_GROUP),
+    Cells(
+        ITEMS,
+        (*PERMITS, *RATES, "retry", "breaker", "unique"),
+        Outcome.IGNORED,
+        "Celery called the items as functions, so they exceeded their limits and were not retried.",
+    ),
+    Cells(
+        ("chunks",), ROUTE, Outcome.IGNORED, "Chunks went to the default queue, unlike the items of `map`."
+    ),
+    Cells(
+        ("django",), ("rates",), Outcome.REFUSED, "`cost` could not find a Django task's positional argument."
+    ),
+    Cells(
+        ("uncounted_retry",),
+        ("max_length",),
+        Outcome.LOST,
+        "A full queue took the retry for a new call, and refused it for as long as its task filled the queue.",
+    ),
+    Cells(
+        ("uncounted_outbox_retry",),
+        # A rate holds the retry back for an hour, so its cells cannot show the loss.
+        tuple(column.name for column in COLUMNS if column.name not in RATES),
+        Outcome.LOST,
+        "The outbox took the retry for a new call, so it was rolled back.",
+    ),
+)
+#: What each release showed instead of the current outcome, and why that was wrong.
+CHANGES = {
+    "533ec291": (
+        *_WRONG_UNTIL_0_6,
+        Cells(
+            ("django",),
+            ("key",),
+            Outcome.ONE_KEY,
+            "`key` could not find a Django task's positional argument, so all calls shared one limit.",
+        ),
+        Cells(
+            ("replay",),
+            ("unique",),
+            Outcome.SERIALIZED,
+            "An equal call was not merged into a running replay.",
+        ),
+    ),
+    "0.5.0": (
+        *_WRONG_UNTIL_0_6,
+        Cells(
+            ("django",),
+            ("key",),
+            Outcome.IGNORED,
+            "`key` could not find a Django task's positional argument, so each call had a limit of its own.",
+        ),
+        Cells(("link",), ("unique",), Outcome.SERIALIZED, _DERIVED_ID),
+        Cells(("link",), ("debounce",), Outcome.IGNORED, _DERIVED_ID),
+    ),
+}
+
+
+def exemptions() -> list[Cells]:
+    return [cells for section in EXEMPTIONS.values() for cells in section]
+
+
+def expected_outcome(way: str, column: str, release: str | None = None) -> Outcome:
+    """Return what a cell shows on an earlier release, or by default on the current source."""
+    for cells in (*CHANGES.get(release, ()), *exemptions()):
+        if way in cells.ways and column in cells.columns:
+            return cells.outcome
+    return Outcome.APPLIES
