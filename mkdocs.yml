@@ -125,6 +125,7 @@ nav:
       - Delivery: docs/reference/delivery.md
       - Faults: docs/reference/faults.md
       - Flow control: docs/reference/flow-control.md
+      - Policies and ways to call a task: docs/reference/calls.md
       - Resumable tasks: docs/reference/resumable-tasks.md
       - Result backends: docs/reference/results.md
       - Dead letters and history: docs/reference/records.md

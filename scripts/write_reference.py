@@ -19,6 +19,7 @@ PAGES = {
     "docs/reference/settings.md": ("scripts/settings_reference.py",),
     "docs/reference/executors.md": ("scripts/executor_reference.py",),
     "docs/how-to/deploy.md": ("scripts/platform_reference.py",),
+    "docs/reference/calls.md": ("scripts/calls_reference.py",),
     "docs/reference/renamed.md": ("scripts/renamed_reference.py",),
 }
 
