@@ -216,7 +216,10 @@ def _check_grace_periods(plan: Plan) -> ChecklistItem:
     ]
     least = format_duration(_GRACE_MIN)
     return _build_checklist_item(
-        f"workers have {least} to stop", "[pools]: grace", too_short, f'write grace = "{least}" or more'
+        f"workers have at least {least} to stop",
+        "[pools]: grace",
+        too_short,
+        f'write grace = "{least}" or more',
     )
 
 

@@ -24,18 +24,18 @@ class SteadyQoS(QoS):
     """
 
     def __init__(self, qos: Any, planned_count: Callable[[], int]) -> None:
-        super().__init__(qos.callback, qos.value)
+        super().__init__(qos.callback, qos.value)  # type: ignore[no-untyped-call]
         self._planned_count = planned_count
         self._raised_at = 0.0
 
-    def increment_eventually(self, n: int = 1) -> int:
+    def increment_eventually(self, n: int = 1) -> Any:
         """Raise the count, and record when it first exceeds the planned one."""
         if self.value <= self._planned_count():
             self._raised_at = time.monotonic()
-        return super().increment_eventually(n)
+        return super().increment_eventually(n)  # type: ignore[no-untyped-call]
 
-    def update(self) -> int:
+    def update(self) -> Any:
         """Apply the count. The event loop calls this for as long as the count differs from the applied one."""
         if time.monotonic() - self._raised_at >= _RAISE_AFTER_S:
-            return super().update()
-        return self.set(min(self.value, self._planned_count()))
+            return super().update()  # type: ignore[no-untyped-call]
+        return self.set(min(self.value, self._planned_count()))  # type: ignore[no-untyped-call]
