@@ -94,6 +94,10 @@ def clock_offset(connection: Any, read: Callable[[], ServerTime] | None) -> Cloc
     try:
         asked_at, seconds, resolution_s = read()
     except Exception as error:  # Each client library has its own exception classes.
+        from celery.exceptions import SoftTimeLimitExceeded  # noqa: PLC0415 - slow to import for a command
+
+        if isinstance(error, SoftTimeLimitExceeded):
+            raise
         if not last.has_failed:
             emit("broker", "broker.clock_unknown", error=error)
         _measurements[key] = _Measurement(last.offset, origin, time.monotonic() + _RETRY_S, has_failed=True)

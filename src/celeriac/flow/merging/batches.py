@@ -11,6 +11,7 @@ from datetime import timedelta
 from itertools import groupby
 from typing import Any
 
+from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.saferepr import saferepr
 from kombu.compression import decompress
 from kombu.serialization import loads, prepare_accept_content, registry
@@ -149,6 +150,8 @@ class BatchCollector:
         """Merge calls into one message. If it is too large or a call cannot be decoded, split them and try again."""
         try:
             merged = self._build_batch_message(calls)
+        except SoftTimeLimitExceeded:
+            raise
         except Exception as error:
             if len(calls) == 1:
                 emit("flow", "batch.apart", task_id=calls[0].id, error=str(error))
