@@ -21,6 +21,7 @@ from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import (
     BrokerOutage,
+    CallSequence,
     StoredMessageSender,
     make_stored_message_sender,
     publish_and_delete_records,
@@ -81,7 +82,11 @@ class _UnpublishedTaskStore(ABC):
 
     @abstractmethod
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
+        self,
+        records: Sequence[SpoolRecord],
+        send: StoredMessageSender,
+        full_queues: set[str],
+        halted: set[CallSequence],
     ) -> None:
         """Publish and delete records of the page that is currently locked."""
 
@@ -122,13 +127,16 @@ class _UnpublishedTaskStore(ABC):
         plan = runtime_of(target).plan
         if self._is_used_by_plan(plan) or not self._read_record_page(0, None):
             return
-        send, full_queues, after = make_stored_message_sender(target), set[str](), 0
+        send = make_stored_message_sender(target)
+        full_queues: set[str] = set()
+        halted: set[CallSequence] = set()
+        after = 0
         while True:
             with self._lock_record_page(after) as page:
                 if not page.records:
                     return
                 try:
-                    self._publish_locked_records(page.records, send, full_queues)
+                    self._publish_locked_records(page.records, send, full_queues, halted)
                 except BrokerOutage as error:
                     raise broker_unreachable_error(plan.broker, str(error)) from error
             remaining = {record.number for record, _ in self._read_record_page(after, None)}
@@ -226,9 +234,13 @@ class SpoolPendingStore(_UnpublishedTaskStore):
         return spool is not None and spool.path == self._spool.path
 
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
+        self,
+        records: Sequence[SpoolRecord],
+        send: StoredMessageSender,
+        full_queues: set[str],
+        halted: set[CallSequence],
     ) -> None:
-        publish_and_delete_records(self._spool, send, records, full_queues)
+        publish_and_delete_records(self._spool, send, records, full_queues, halted)
 
 
 class OutboxPendingStore:
@@ -316,9 +328,13 @@ class _OutboxTable(_UnpublishedTaskStore):
         return self._url in plan.outbox_urls and plan.folder == self._plan.folder
 
     def _publish_locked_records(
-        self, records: Sequence[SpoolRecord], send: StoredMessageSender, full_queues: set[str]
+        self,
+        records: Sequence[SpoolRecord],
+        send: StoredMessageSender,
+        full_queues: set[str],
+        halted: set[CallSequence],
     ) -> None:
-        publish_and_delete_records(self._outbox, send, records, full_queues)
+        publish_and_delete_records(self._outbox, send, records, full_queues, halted)
 
 
 def open_outbox(plan: Plan, url: str | None, load: Callable[[], Celery]) -> Outbox:
