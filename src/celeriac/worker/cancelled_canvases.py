@@ -19,6 +19,7 @@ from celery.worker.control import Panel
 from celeriac.flow.interventions.revocations import has_stored_revocation
 from celeriac.message import TaskMessage
 from celeriac.message.canvas import enclosing_canvas_ids, upcoming_task_ids
+from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
 from celeriac.worker.revoking import ask_to_compensate
 
@@ -26,6 +27,13 @@ from celeriac.worker.revoking import ask_to_compensate
 #: Earlier releases ignore it, whereas a separate command would make them log an error.
 CANVASES = "celeriac_canvases"
 _MARKERS = "celeriac_markers"
+
+
+def uses_markers(app: Celery) -> bool:
+    """Return whether the broker needs markers. On the others, `cancel` removes a canvas's tasks, or is refused."""
+    connection: Any = app.connection_for_write()
+    has_remote_control = connection.supports_exchange_type("fanout")
+    return has_remote_control and not connection_capabilities(connection).withdraws
 
 
 def marker_of(canvas_id: str) -> str:

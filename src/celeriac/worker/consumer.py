@@ -53,7 +53,7 @@ from celeriac.transports.driver import (
 from celeriac.transports.host_clock import with_corrected_expiry
 from celeriac.transports.registry import driver_of, measure_clock_offset
 from celeriac.transports.settings import management_url_of
-from celeriac.worker.cancelled_canvases import is_in_cancelled_canvas
+from celeriac.worker.cancelled_canvases import is_in_cancelled_canvas, uses_markers
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.isolation import Isolation
 from celeriac.worker.placing import CallPlacer
@@ -61,12 +61,7 @@ from celeriac.worker.postponing import Postponer
 from celeriac.worker.prefetch import SteadyQoS
 from celeriac.worker.refusing import LateCopy, PoisonMessage, RefusedMessage
 from celeriac.worker.request import extend_custom_request_classes
-from celeriac.worker.revoking import (
-    can_remove_queued_messages,
-    find_earlier_ending,
-    may_have_ended,
-    was_revoked_earlier,
-)
+from celeriac.worker.revoking import find_earlier_ending, may_have_ended, was_revoked_earlier
 from celeriac.worker.run_log import run_log_of
 from celeriac.worker.runs import RUNS, RunKind, Runs, Verdict
 
@@ -382,8 +377,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
     max_crashes = runtime_of(app).plan.letters.after
     handle = celery_default(task, app, consumer, **options)
     fast_handler = build_fast_message_handler(task, app, consumer)
-    # Elsewhere, `cancel` removes the tasks of a canvas from the broker, or is refused.
-    checks_canvases = not can_remove_queued_messages(app)
+    checks_canvases = uses_markers(app)
 
     def task_message_handler(
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any

@@ -42,6 +42,7 @@ concurrency = 1
 TASKS = """\
 import time
 from pathlib import Path
+import celeriac
 from celery import shared_task
 
 @shared_task(name="shop.note")
@@ -54,6 +55,12 @@ def note(*said):
 def sleep(seconds):
     Path("asleep").touch()
     time.sleep(seconds)
+
+@shared_task(name="shop.book")
+def book():
+    with celeriac.on_cancel("undo", lambda: note("undone")):
+        celeriac.step("booked", Path("booked").touch)
+        celeriac.sleep("stay", "1h")
 
 @shared_task(name="shop.hold")
 def hold():
@@ -482,6 +489,18 @@ def test_canvases_are_cancelled_on_rabbitmq_without_records(open_rabbitmq_shop, 
         revoked = [before_any_worker.parent, running.parent, running, *members.results]
         eventually(lambda: {job.state for job in revoked} == {"REVOKED"}, within=60)
         assert ran(shop) == ["kept", "last"]
+
+
+@pytest.mark.full
+def test_step_of_a_cancelled_chain_compensates_on_rabbitmq(open_rabbitmq_shop):
+    shop = open_rabbitmq_shop(PLAN.replace("[records]", ""))
+    with create_app(shop.folder / "celeriac.toml") as app:
+        job = (app.signature("shop.book", queue="default") | step(app, "later")).delay()
+        shop.start_celeriac("worker", "web")
+        eventually((shop.folder / "booked").exists, within=60)
+        cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id])
+        eventually(lambda: job.parent.state == "REVOKED", within=60)
+        assert (cancelled.compensating, ran(shop)) == ((job.parent.id,), ["undone"])
 
 
 def test_actions_report_the_tasks_that_rabbitmq_hides(open_rabbitmq_shop):
