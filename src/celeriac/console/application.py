@@ -7,8 +7,8 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from http import HTTPStatus
-from typing import Any
-from urllib.parse import parse_qsl, quote, unquote
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, quote, unquote, urlencode
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -20,7 +20,7 @@ from starlette.convertors import PathConvertor, register_url_convertor
 from starlette.middleware import Middleware
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
-from starlette.routing import Mount, Route
+from starlette.routing import Mount, Route, compile_path
 from starlette.staticfiles import StaticFiles
 
 from celeriac.console import menu, openapi
@@ -37,7 +37,7 @@ from celeriac.console.errors import (
 from celeriac.console.guard import CSRF_COOKIE, AccessMiddleware
 from celeriac.console.page import ActionResult, ActionRoute, PageRequest, PageRoute
 from celeriac.console.pages import SECTIONS
-from celeriac.console.rendering import STATIC, jinja_environment
+from celeriac.console.rendering import STATIC, jinja_environment, quote_path_segment
 from celeriac.console.users import SESSION_USER, Authenticator
 from celeriac.control.acting import acting_as, audited_action
 from celeriac.errors import CeleriacError, ConsoleError, ConsoleUnavailable, NotAllowed
@@ -65,6 +65,14 @@ class _SlashAllowingPathConvertor(PathConvertor):
 
 
 register_url_convertor("celeriac_name", _SlashAllowingPathConvertor())
+
+
+class _RejectedForm(NamedTuple):
+    """A form that a button has opened, and that is shown again with the user's input and the error."""
+
+    id: str
+    typed: Mapping[str, str]
+    error: CeleriacError
 
 
 def build_application(
@@ -115,7 +123,28 @@ def build_application(
 
 
 def _build_route(path: str, handler: Handler, method: str) -> Route:
-    return Route(path.replace("}", ":celeriac_name}"), handler, methods=[method])
+    return Route(_with_name_convertors(path), handler, methods=[method])
+
+
+def _with_name_convertors(path: str) -> str:
+    return path.replace("}", ":celeriac_name}")
+
+
+def _address_of(page: PageRoute, request: PageRequest) -> str:
+    """Return the path and the query of a page, without the path prefix."""
+    path = page.path.format_map({name: quote_path_segment(value) for name, value in request.path.items()})
+    return f"{path}?{urlencode(request.query)}" if request.query else path
+
+
+def _find_page_at(address: str, request: PageRequest) -> tuple[PageRoute, PageRequest] | None:
+    """Return the page that has an address from `_address_of`, and the same user's request for it."""
+    path, _, query = address.partition("?")
+    pages = [page for section in SECTIONS for page in section.pages]
+    for page in sorted(pages, key=lambda page: -page.path.count("/")):
+        pattern = compile_path(_with_name_convertors(page.path))[0]
+        if match := pattern.match(unquote(path)):
+            return page, request._replace(path=match.groupdict(), query=dict(parse_qsl(query)))
+    return None
 
 
 def _build_oidc_routes_and_middleware(console: Console) -> tuple[list[Route], list[Middleware]]:
@@ -151,7 +180,9 @@ class RequestHandlerFactory:
         async def handle_get(request: Request) -> Response:
             try:
                 return await self._runner.run_with_timeout(
-                    page.path, lambda: self._render_page(request, page), is_action=False
+                    page.path,
+                    lambda: self._render_page(request, page, _build_page_request(request)),
+                    is_action=False,
                 )
             except CeleriacError as error:
                 return await run_in_threadpool(self._error_response, request, error, page)
@@ -187,10 +218,12 @@ class RequestHandlerFactory:
         self,
         http: Request,
         page: PageRoute,
+        request: PageRequest,
         submitted: Mapping[str, str] = {},
         error: CeleriacError | None = None,
+        *,
+        rejected: _RejectedForm | None = None,
     ) -> Response:
-        request = _build_page_request(http)
         with acting_as(request.actor), limit_page_read_time(), _convert_broker_and_database_errors():
             self._authorize(request, page.permission, page.path)
             if page.query:
@@ -209,9 +242,13 @@ class RequestHandlerFactory:
             may=request.actor.allows,
             submitted=submitted,
             form_error=error,
+            address=_address_of(page, request),
+            rejected=rejected,
             **view.extra,
         )
-        response = HTMLResponse(html, view.status if error is None else HTTPStatus.BAD_REQUEST)
+        if rejected is not None and f'id="{rejected.id}-error"' not in html:
+            raise rejected.error  # The page no longer offers the action.
+        response = HTMLResponse(html, HTTPStatus.BAD_REQUEST if error or rejected else view.status)
         if _FLASH_COOKIE in http.cookies and _REFRESH_HEADER not in http.headers:
             response.delete_cookie(_FLASH_COOKIE, path="/")
         return response
@@ -235,27 +272,38 @@ class RequestHandlerFactory:
             _reject_unknown_parameters(
                 request.query, (), fix="send parameters in the request body, not in the URL"
             )
+            form_id = form.pop("_form", "")
+            origin = _find_page_at(form.pop("_page", ""), request)
             _reject_unknown_parameters(form, action.fields)
             try:
                 result = action.run(self.context, request._replace(form=form))
             except CeleriacError as error:
+                if is_api or http_status_for_error(error) != HTTPStatus.BAD_REQUEST:
+                    raise
+                if origin is not None:
+                    return self._render_rejected_form(http, *origin, _RejectedForm(form_id, form, error))
                 # A button posts to the same route as the form, but has no "task" field.
-                is_from_form = not is_api and "task" in form
-                if (
-                    action.form is None
-                    or not is_from_form
-                    or http_status_for_error(error) != HTTPStatus.BAD_REQUEST
-                ):
+                if action.form is None or "task" not in form:
                     raise
                 typed = {name: value.replace("\r\n", "\n") for name, value in form.items()}
-                return self._render_page(http, action.form, typed, error)
+                return self._render_page(http, action.form, request, typed, error)
             finally:
                 self.context.invalidate_cache()
         if is_api:
             return _json_response(
                 {"said": result.message, "at": f"{request.root}{result.redirect}", "data": result.data}
             )
+        if action.stays and origin is not None:
+            result = result._replace(redirect=_address_of(*origin))
         return _redirect_after_action(result, request.root)
+
+    def _render_rejected_form(
+        self, http: Request, page: PageRoute, request: PageRequest, rejected: _RejectedForm
+    ) -> Response:
+        try:
+            return self._render_page(http, page, request, rejected=rejected)
+        except CeleriacError:
+            raise rejected.error from None  # The user needs the action's error more than the page's.
 
     def _error_response(self, http: Request, error: CeleriacError, page: PageRoute | None = None) -> Response:
         status = http_status_for_error(error)

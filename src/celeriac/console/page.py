@@ -215,6 +215,7 @@ class ActionRoute(NamedTuple):
         summary: The description in the OpenAPI document.
         fields: The accepted fields with their descriptions. Others are rejected.
         form: The page to show again, with the user's input, if that input is invalid.
+        stays: Whether a browser returns to the page that had the button, instead of going to the outcome.
     """
 
     path: str
@@ -223,6 +224,7 @@ class ActionRoute(NamedTuple):
     summary: str
     fields: Mapping[str, str] = {}
     form: PageRoute | None = None
+    stays: bool = False
 
 
 class ConsoleSection(NamedTuple):

@@ -13,7 +13,8 @@ from celeriac.console.charts import Chart, chart_of_finding
 from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import Actor
-from celeriac.doctor import Evidence, Incident, Remedy, Subject
+from celeriac.control.actions.skipping import AwaitedCall
+from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
 from celeriac.doctor.explaining.cards import Card, card_of, counted_finding
 from celeriac.doctor.finding import CallQuery
 from celeriac.records import FailureSummary
@@ -70,6 +71,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
         covers: The codes of the checks whose findings it replaces.
         link: The page that has the details, without the console's path prefix.
         calls: The page that lists the affected calls.
+        links: The labels and the paths of the other pages that its fix refers to.
+        stops_keys: Whether ordered keys have stopped. They need a decision even after the cause has been fixed.
         edit_form: The page on which its dead letters can be edited together, if they need that before a replay.
         at: Its location, unless the title has it.
         incident: The id by which it can be muted.
@@ -87,6 +90,8 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     covers: tuple[str, ...] = ()
     link: str | None = None
     calls: str | None = None
+    links: dict[str, str] = {}
+    stops_keys: bool = False
     edit_form: str | None = None
     buttons: tuple[Button, ...] = ()
     at: str = ""
@@ -161,8 +166,20 @@ def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Pr
         edit_form=edit_form_path(context, letters),
         link=link_to(context, finding.subject) if finding.subject else None,
         calls=_link_to_calls(calls) if calls else None,
+        links=_links_of_fix(finding),
+        stops_keys=any(remedy.action == "skip" for remedy in finding.remedies),
         buttons=buttons,
     )
+
+
+def _links_of_fix(finding: Finding) -> dict[str, str]:
+    links = {}
+    for remedy in finding.remedies:
+        if remedy.action == "skip":
+            links["Show the call"] = f"/tasks/{quote_path_segment(remedy.target)}"
+    if finding.rule == "tasks-blocked":
+        links["Show the limits"] = "/limits"
+    return links
 
 
 def link_to(context: ConsoleContext, subject: Subject) -> str:
@@ -191,8 +208,49 @@ def _link_to_calls(query: CallQuery) -> str:
 
 def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...]:
     """Return the buttons of the remedies that the console can perform now."""
-    buttons = (_button_for(context, remedy) for remedy in remedies)
-    return () if context.plan.observing else tuple(filter(None, buttons))
+    if context.plan.observing:
+        return ()
+    buttons: list[Button] = []
+    for remedy in remedies:
+        if remedy.action == "skip":
+            buttons += awaited_call_buttons(reads.read_awaited_call(context, remedy.target).value)
+        elif button := _button_for(context, remedy):
+            buttons.append(button)
+    return tuple(buttons)
+
+
+def awaited_call_buttons(call: AwaitedCall | None) -> tuple[Button, ...]:
+    """Return the buttons that let an ordered key continue: Replay if its call is a dead letter, and Skip."""
+    if call is None:
+        return ()
+    waiting = describe_waiting_calls(call)
+    if call.letter is None:
+        fate = "It is revoked, and will never run."
+    else:
+        fate = "Its dead letter is kept. If you replay that later, it runs out of order."
+    skip = Button(
+        label="Skip",
+        question=f"Skip call {call.task_id}? {waiting} Its key continues without it. {fate}",
+        permission="cancel",
+        path=f"/tasks/{quote_path_segment(call.task_id)}/skip",
+    )
+    if call.letter is None:
+        return (skip,)
+    replay = Button(
+        label="Replay",
+        question=f"Replay call {call.task_id}? {waiting} Its key continues unless it becomes a dead letter again.",
+        permission="replay",
+        path=f"/tasks/{quote_path_segment(call.task_id)}/replay",
+    )
+    return replay, skip
+
+
+def describe_waiting_calls(call: AwaitedCall) -> str:
+    """Return a sentence that counts the calls behind the first call of an ordered key."""
+    if not call.waiting:
+        return "No call is waiting behind it yet."
+    about = "About " if call.is_estimated else ""
+    return f"{about}{format_count(call.waiting, 'later call', 'is', 'are')} waiting behind it."
 
 
 def replay_buttons(context: ConsoleContext, subject: Subject | None) -> tuple[Button, ...]:
@@ -244,8 +302,6 @@ def _button_for(context: ConsoleContext, remedy: Remedy) -> Button | None:
         permission, route, label, question = _ACTIONS[remedy.action]
         path = route.format(quote_path_segment(remedy.target))
         return Button(label=label, question=question.format(remedy.target), permission=permission, path=path)
-    if remedy.action == "skip":
-        return None
     kind, _, name = remedy.target.partition(":")
     if kind not in ("queue", "key", "task") or not name:
         kind, name = "task", remedy.target

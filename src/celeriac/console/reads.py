@@ -8,6 +8,7 @@ import msgspec
 
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.health import WATCHED_INTERVAL_S
+from celeriac.control.actions import skipping
 from celeriac.control.broker import (
     QueueOverview,
     QueueReport,
@@ -17,6 +18,7 @@ from celeriac.control.fleet.workers import live_workers
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.approvals import find_event_waits
 from celeriac.control.listing.failures import FailureGroup, group_failed_runs_by_error
+from celeriac.control.policies import limit_usage
 from celeriac.control.policies.breakers import BreakerReport
 from celeriac.control.policies.breakers import list_breaker_reports as read_breakers
 from celeriac.control.policies.schedules import ScheduleReport
@@ -173,6 +175,34 @@ def read_schedule_reports(context: ConsoleContext) -> ReadResult[list[ScheduleRe
 def read_breaker_reports(context: ConsoleContext) -> ReadResult[list[BreakerReport]]:
     """Return the circuit breakers."""
     return context.cached_read("breakers", lambda: read_breakers(context.plan), ttl_s=_TTL_S)
+
+
+def read_limit_groups(context: ConsoleContext) -> ReadResult[list[limit_usage.LimitGroup]]:
+    """Return the limits with their keys."""
+    return context.cached_read("limits", lambda: limit_usage.read_limit_groups(context.plan))
+
+
+def read_awaited_call(
+    context: ConsoleContext, task_id: str, letter: str | None = None
+) -> ReadResult[skipping.AwaitedCall | None]:
+    """Return what waits behind a task, if an ordered key is waiting for it."""
+    if context.plan.observing:
+        return ReadResult(None)
+    return context.cached_read(
+        ("awaited call", task_id, letter),
+        lambda: skipping.find_awaited_call(context.app(), task_id, letter),
+        ttl_s=_TTL_S,
+        stale_s=10.0,
+    )
+
+
+def read_awaited_letters(context: ConsoleContext) -> ReadResult[dict[str, list[str]]]:
+    """Return the dead letters that ordered keys are waiting for, each with the permit queues of those keys."""
+    if context.plan.observing:
+        return ReadResult({})
+    return context.cached_read(
+        "awaited letters", lambda: skipping.read_awaited_letters(context.app()), ttl_s=_TTL_S, stale_s=10.0
+    )
 
 
 def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:

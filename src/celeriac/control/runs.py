@@ -149,6 +149,10 @@ class History:
         headers, salt = key_headers(key), self._runs.key_salt()
         return KeyMatch(salt, frozenset(digest_key(salt, header) for header in headers), headers)
 
+    def key_salt(self) -> str:
+        """Return the secret salt of the keys' digests, or "" if no key has been recorded."""
+        return self._runs.key_salt()
+
     def key_digests(self, task_ids: list[str]) -> dict[str, int]:
         """Return the key digests of these tasks. A task that was recorded without a key is omitted."""
         return self._runs.key_digests(task_ids)

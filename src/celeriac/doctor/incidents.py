@@ -468,6 +468,8 @@ def _ends_with_cause(symptom: Finding, cause: Finding) -> bool:
         cause.rule in _OUTAGES and symptom.rule in (*_HANGS, "queue-stalled")
     ):
         return True
+    if symptom.kind == "tasks-blocked" and symptom.subject and symptom.subject.kind == "dead-letters":
+        return False  # An ordered key waits until an operator replays, discards or skips its dead letter.
     is_backlog = symptom.kind in (*_SHARED_SYMPTOMS, "tasks-blocked") or _is_plain_backlog(symptom)
     return is_backlog and symptom.kind != cause.kind
 

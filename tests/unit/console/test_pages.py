@@ -9,6 +9,7 @@ from urllib.parse import quote
 from applications.console import TRACEBACK, app_of, keep, letter
 from celeriac.console.pages import SECTIONS
 from celeriac.control.broker import open_searchable_admin
+from celeriac.message import wire
 from celeriac.plan import Records as RecordsTable
 from celeriac.plan import Schedule
 from celeriac.records import DeadLetterStore, Description, LetterFilter, Run, RunEvent, RunStore
@@ -53,6 +54,18 @@ def test_group_lists_its_messages_and_is_not_named_after_one(console):
     assert view["messages"] == [{"message": "bolt", "tasks": 2}, {"message": "acme", "tasks": 1}]
     assert "and other messages" in asked.get("/failures").text
     assert "bolt" in asked.get(f"/failures/{group['id']}").text
+
+
+def test_group_counts_its_keys_and_shows_single_messages_in_their_rows(console):
+    asked = console()
+    keys = ["acme", "bolt", "bolt"]
+    keep(asked.plan, *(letter(n, message=f"card {n}", headers={wire.KEY: key}) for n, key in enumerate(keys)))
+    (group,) = asked.get("/failures", headers=JSON).json()["faults"]["faults"]
+    view = asked.get(f"/failures/{group['id']}", headers=JSON).json()
+    assert [(row["key"], row["tasks"]) for row in view["keys"]] == [("bolt", 2), ("acme", 1)]
+    page = asked.get(f"/failures/{group['id']}").text
+    assert "<h2>Messages" not in page
+    assert "card 2" in page.partition("<h2>Tasks")[2]
 
 
 def test_dry_run_previews_and_replay_performs_the_action(console):

@@ -99,7 +99,8 @@ def test_the_form_in_a_keys_row_changes_only_that_key(console):
     client = console(tasks={"shop.*": Policy(concurrency=1, rate="9/s", key="row")})
     for key in ("acme ", "acme ", "acme"):
         app_of(client.plan).tasks["shop.import_row"].delay(key)
-    row = re.search(r'class="part">.*?</tr>', client.get("/limits").text, re.DOTALL)[0]
+    rows = re.findall(r'class="part">.*?</tr>', client.get("/limits").text, re.DOTALL)
+    (row,) = (row for row in rows if 'value="acme "' in row)
     fields = dict(re.findall(r'name="(key|rate)" value="([^"]*)"', row))
     client.post(re.search(r'action="([^"]+)"', row)[1], json=fields | {"concurrency": 5})
     (group,) = client.get("/limits", headers=JSON).json()["groups"]

@@ -137,6 +137,45 @@ def test_page_of_a_chains_id_cancels_the_chain(console):
     assert "/tasks/last/cancel" not in client.get("/tasks/last").text
 
 
+@pytest.mark.parametrize("records", [None, Records()], ids=["no history", "not yet recorded"])
+def test_id_of_a_chain_opens_its_steps_and_is_found_by_a_search(console, records):
+    client = console(records=records)
+    app = app_of(client.plan)
+    last = chain(app.signature(f"shop.{name}") for name in ("fetch", "resize", "tag", "publish")).delay()
+
+    view = client.get(f"/tasks/{last.id}", headers=JSON).json()
+    assert [node["states"] for node in view["workflow"]["nodes"]] == [{"ready": 1}, *[{"not sent": 1}] * 3]
+    assert view["facts"].keys() == {"comes after"}
+    page = client.get(f"/tasks/{last.id}").text
+    assert "<h1>shop.fetch → shop.publish</h1>" in page
+    assert "Cancel 4 tasks of this workflow" in page
+
+    middle = client.get(f"/tasks/{last.parent.id}").text
+    assert "<h1>shop.tag</h1>" in middle
+    assert "Cancel 2 tasks" in middle
+
+    assert (
+        f'href="/tasks/{last.id}"><b>shop.fetch → shop.publish' in client.get(f"/tasks?search={last.id}").text
+    )
+    assert client.get("/tasks?search=nothing", headers=JSON).json()["workflow"] is None
+    assert client.post(f"/tasks/{last.id}/cancel", json={}).json()["said"] == "Cancelled 4 tasks."
+
+
+def test_id_of_a_chain_shows_the_recorded_steps_before_and_after_its_end(console):
+    client = console(records=Records())
+    steps = [(0, "shop.resize", "second"), (1, "shop.publish", "last")]
+    record(
+        client.plan,
+        run("first", "shop.fetch", steps=steps),
+        run("second", "shop.resize", "running", steps=[(0, "shop.publish", "last")], parent_id="first"),
+    )
+    assert "waiting for shop.resize. That step is running." in client.get("/tasks/last").text
+    assert "1 unfinished task and 1 later task" in client.get("/workflows/last").text
+
+    record(client.plan, run("second", "shop.resize"), run("last", "shop.publish", parent_id="second"))
+    eventually(lambda: "3 tasks have succeeded" in client.get("/tasks/last").text)
+
+
 def test_history_leads_from_a_chains_id_to_a_step_without_a_message(console):
     plan = console(records=Records()).plan
     steps = [(0, "shop.mail", "left"), (0, "shop.print", "right"), (1, "shop.total", "last")]

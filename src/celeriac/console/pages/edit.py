@@ -176,6 +176,7 @@ SECTION = ConsoleSection(
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
             },
             form=_FORM,
+            stays=True,
         ),
         ActionRoute(
             "/tasks/{task}/discard",

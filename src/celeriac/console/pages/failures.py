@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from functools import partial
 
 import msgspec
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
+from celeriac.console.key_ids import format_key, key_id_maker
 from celeriac.console.page import (
     ActionResult,
     ActionRoute,
@@ -24,8 +26,9 @@ from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title, quote_path_segment
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.actions.bulk import LetterVerb, make_letter_replay_or_discard_job
+from celeriac.control.actions.skipping import count_waiting_calls
 from celeriac.control.letters import OPEN
-from celeriac.control.listing.failures import RECENT_FAILURES, FailureGroup, count_messages
+from celeriac.control.listing.failures import RECENT_FAILURES, FailureGroup, count_messages, last_message
 from celeriac.deadletters import CallEdit
 from celeriac.message.user_data import ErrorMessage, Public, Traceback
 from celeriac.records import FailureSummary, Letter, LetterFilter
@@ -34,6 +37,12 @@ from celeriac.units import format_count
 
 _PAGE_SIZE = 25
 _LISTED_MESSAGES = 10
+_LISTED_KEYS = 10
+#: Keys are counted among this many of a group's newest dead letters.
+_KEYS_READ = 500
+#: The waiting calls are counted for this many of the dead letters that ordered keys are waiting for.
+_AWAITED_LETTERS_READ = 1000
+_COUNTS_TTL_S = 3.5
 #: An action that takes longer than this redirects to its progress page.
 _WAIT_S = 1.0
 AS_OF_FIELD = {"as_of": "Skip tasks that failed after this time, in epoch seconds."}
@@ -64,6 +73,21 @@ class FailedTask(msgspec.Struct, frozen=True, kw_only=True):
     attempts: int
     worker: Public[str | None]
     state: Public[str]
+    message: ErrorMessage[str | None] = None
+
+
+class FailedKey(msgspec.Struct, frozen=True, kw_only=True):
+    """A key, the number of a group's newest dead letters that have it, and the task id of one of them."""
+
+    key: str
+    key_id: Public[str]
+    tasks: int
+    example: Public[str]
+
+    @property
+    def label(self) -> str:
+        """The key as it is shown."""
+        return format_key(self.key, self.key_id)
 
 
 class FailureMessage(msgspec.Struct, frozen=True):
@@ -82,6 +106,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
         frames: The stack of the most recent failure, innermost call first.
         messages: The most frequent exception messages.
         after: Pass this as `after` to get the next page.
+        keys: The most frequent keys.
         problem: Why the application does not accept the call of the newest dead letter.
     """
 
@@ -99,6 +124,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     after: Public[str | None]
     problem: Public[str | None] = None
     messages: tuple[FailureMessage, ...] = ()
+    keys: tuple[FailedKey, ...] = ()
 
 
 def list_failure_groups(context: ConsoleContext, _: PageRequest) -> PageContent:
@@ -147,6 +173,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
         id=fault_id,
         name=format_failure_title(titled),
         messages=messages,
+        keys=_count_keys(context, wanted, newest.task or "") if newest.described.key else (),
         task=newest.task,
         reason=newest.reason,
         letters=context.letters.count(wanted),
@@ -162,9 +189,52 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     recent = (
         context.letters.count(replace(wanted, died_after=hour_ago)) if (first or hour_ago) < hour_ago else 0
     )
-    return PageContent(
-        privacy.visible(view, newest), {"recent": recent, "hour_ago": hour_ago}, is_masked=True
-    )
+    extra = {
+        "recent": recent,
+        "hour_ago": hour_ago,
+        "keys_read": _KEYS_READ,
+        "waiting_calls": _describe_calls_behind_group(context, wanted),
+    }
+    return PageContent(privacy.visible(view, newest), extra, is_masked=True)
+
+
+def _count_keys(context: ConsoleContext, wanted: LetterFilter, task: str) -> tuple[FailedKey, ...]:
+    make_key_id = key_id_maker(context)
+
+    def count() -> tuple[FailedKey, ...]:
+        counts: Counter[str] = Counter()
+        examples = {}
+        for letter in context.letters.page_for_list(wanted, _KEYS_READ):
+            if (key := letter.described.key) and letter.task_id:
+                counts[key] += 1
+                examples[key] = letter.task_id
+        return tuple(
+            FailedKey(key=key, key_id=make_key_id(task, key), tasks=tasks, example=examples[key])
+            for key, tasks in counts.most_common(_LISTED_KEYS)
+        )
+
+    return context.cached_read(("failed keys", wanted.fault), count, ttl_s=_COUNTS_TTL_S).value or ()
+
+
+def _describe_calls_behind_group(context: ConsoleContext, wanted: LetterFilter) -> str:
+    """Return a sentence about the ordered keys that are waiting for a group's dead letters, or "" if none is."""
+    awaited = reads.read_awaited_letters(context).value
+    if not awaited:
+        return ""
+
+    def describe() -> str:
+        ids = tuple(awaited)[:_AWAITED_LETTERS_READ]
+        letters = context.letters.page_for_list(replace(wanted, ids=ids), len(ids))
+        limits = {limit for letter in letters for limit in awaited[letter.id]}
+        is_partial = len(ids) < len(awaited)
+        if not limits:
+            return "Ordered keys may be waiting for these tasks." if is_partial else ""
+        keys = format_count(len(limits), "ordered key", "is", "are")
+        calls = format_count(count_waiting_calls(context.app(), limits), "later call")
+        at_least = "At least " if is_partial else ""
+        return f"{at_least}{keys} waiting for these tasks, with {calls}."
+
+    return context.cached_read(("calls behind", wanted.fault), describe, ttl_s=_COUNTS_TTL_S).value or ""
 
 
 def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureGroup) -> FaultView:
@@ -194,6 +264,7 @@ def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureG
                 attempts=run.outcome.attempts,
                 worker=run.outcome.worker,
                 state=run.outcome.state,
+                message=last_message(run),
             )
             for run in group.runs[:_PAGE_SIZE]
         ),
@@ -204,7 +275,7 @@ def _view_of_failures_without_dead_letter(privacy: PrivacyRules, group: FailureG
 def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Letter) -> FailedTask:
     call = context.letters.decoded_call(letter)
     arguments = privacy.format_recorded_call(letter, letter.described, call)
-    return FailedTask(
+    row = FailedTask(
         letter=letter.id,
         task_id=letter.task_id,
         died_at=letter.died_at,
@@ -212,7 +283,9 @@ def _failed_task_row(context: ConsoleContext, privacy: PrivacyRules, letter: Let
         attempts=letter.runs,
         worker=letter.worker,
         state=letter.state,
+        message=letter.message,
     )
+    return privacy.visible(row, letter)
 
 
 def replay_or_discard_failure_group(

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from urllib.parse import urlencode
+
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
+from celeriac.console.key_ids import find_limit_key, format_key, key_id_maker
 from celeriac.console.page import (
     PAUSE_UNTIL_FIELD,
     ActionResult,
@@ -17,10 +21,12 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import pause_id
+from celeriac.console.problems import awaited_call_buttons, pause_id
+from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import BreakerReport, reset_breaker
-from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups, read_limit_groups
+from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups
+from celeriac.errors import ConsoleError
 from celeriac.message.user_data import HIDDEN, Masked, Public
 
 _MAX_LIMITS = 100
@@ -38,6 +44,49 @@ class PauseView(msgspec.Struct, frozen=True, kw_only=True):
     until: float | None
 
 
+class LimitRow(LimitReport, frozen=True, kw_only=True):
+    """A key or a task under a limit. `key_id` identifies the key without revealing it."""
+
+    key_id: Public[str | None] = None
+
+    @property
+    def label(self) -> str:
+        """Its key, or else its name."""
+        if self.key and self.key_id:
+            return f"key {format_key(self.key, self.key_id)}"
+        return super().label
+
+    @property
+    def awaited_call(self) -> AwaitedCall | None:
+        """The call that has stopped this ordered key."""
+        if self.awaited_id is None:
+            return None
+        return AwaitedCall(
+            task_id=self.awaited_id,
+            letter=self.awaited_letter,
+            waiting=self.waiting,
+            is_estimated=self.is_estimated,
+        )
+
+
+class ListedLimit(LimitGroup, frozen=True, kw_only=True):
+    """A limit with its busiest keys, and those that have an override or have stopped."""
+
+    parts: tuple[LimitRow, ...]
+
+    def path_of_tasks(self, row: LimitRow) -> str | None:
+        """Return the search for a row's tasks, if it has one."""
+        if row.key is None:
+            return f"/tasks?{urlencode({'task': row.name})}"
+        if row.key == HIDDEN:
+            is_in_use = row.running or row.waiting or row.awaited_id
+            return f"/tasks?key_id={row.key_id}" if is_in_use else None
+        if not row.key:
+            return None
+        filters = {"key": row.key} if self.is_shared else {"key": row.key, "task": row.name}
+        return f"/tasks?{urlencode(filters)}"
+
+
 class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that can block a task.
 
@@ -52,7 +101,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
 
     breakers: tuple[BreakerReport, ...]
     limits: tuple[LimitReport, ...]
-    groups: tuple[LimitGroup, ...]
+    groups: tuple[ListedLimit, ...]
     rates: Public[dict[str, str]]
     pauses: tuple[PauseView, ...]
     trouble: Public[str | None]
@@ -62,17 +111,17 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the breakers, limits and pauses."""
     plan, privacy = context.plan, context.privacy_rules_for(request.actor)
     breakers, pauses = reads.read_breaker_reports(context), reads.read_active_pauses(context)
-    usage = context.cached_read("limits", lambda: read_limit_groups(plan))
+    usage = reads.read_limit_groups(context)
     groups = usage.value or []
     error = breakers.error or usage.error or pauses.error
-    part_counts = {group.total.name: len(group.parts) for group in groups}
+    make_key_id = key_id_maker(context)
     return PageContent(
         Limits(
             breakers=tuple(
                 sorted(breakers.value or (), key=lambda breaker: (breaker.state == "closed", breaker.name))
             ),
             limits=tuple(flatten_groups(groups)[:_MAX_LIMITS]),
-            groups=tuple(map(_with_listed_parts, groups)),
+            groups=tuple(_list_parts(group, make_key_id) for group in groups),
             rates={glob: policy.rate for glob, policy in plan.tasks.items() if policy.rate is not None},
             pauses=tuple(
                 PauseView(
@@ -89,17 +138,22 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
             trouble=error,
         ),
         {
-            "part_counts": part_counts,
             "hidden_key": HIDDEN,
+            "awaited_call_buttons": awaited_call_buttons,
             "census": reads.read_pending_counts(context).value,
         },
         status=503 if error else 200,
     )
 
 
-def _with_listed_parts(group: LimitGroup) -> LimitGroup:
+def _list_parts(group: LimitGroup, make_key_id: Callable[[str, str], str]) -> ListedLimit:
     notable = [part for part in group.parts[_MAX_PARTS:] if part.has_own_limit or part.advice]
-    return replace(group, parts=(*group.parts[:_MAX_PARTS], *notable[:_MAX_LIMITS]))
+    rows = []
+    for part in (*group.parts[:_MAX_PARTS], *notable[:_MAX_LIMITS]):
+        key_id = make_key_id(group.total.name, part.key) if part.key else None
+        rows.append(LimitRow(**asdict(part), key_id=key_id))
+    unlisted = group.unlisted_parts + len(group.parts) - len(rows)
+    return ListedLimit(**asdict(group) | {"parts": tuple(rows), "unlisted_parts": unlisted})
 
 
 def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -116,15 +170,29 @@ def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> 
         request.int_parameter("concurrency"),
         request.form.get("rate", "").strip(),
     )
-    # A key is taken literally, because "acme " is not "acme", and " " is not every key.
-    key = request.form.get("key") or None
+    key = _requested_key(context, request)
     unreached = limits.override_limit(
         context.plan, context.app, name, concurrency, rate or None, key, replaces=True
     )
     note = unreached or ""
-    done = "Changed" if concurrency or rate else "Restored"
+    done = "Changed" if concurrency or rate else "Reset"
     scope = " for that key" if key else ""
     return ActionResult(f'{done} limit "{name}"{scope}. {note}'.strip(), "/limits")
+
+
+def _requested_key(context: ConsoleContext, request: PageRequest) -> str | None:
+    # A key is taken literally, because "acme " is not "acme", and " " is not every key.
+    key = request.form.get("key") or None
+    if "key_id" not in request.form:
+        return key
+    if key is not None:
+        raise ConsoleError(
+            "CONSOLE-064", "The request has both key and key_id. Nothing was changed.", fix="send only one"
+        )
+    limit, key = find_limit_key(context, request.form["key_id"])
+    if limit != request.path["limit"]:
+        raise not_found_error("A key with this id under this limit", "Limits page")
+    return key
 
 
 def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -165,6 +233,7 @@ SECTION = ConsoleSection(
                 "concurrency": "The number of concurrent tasks.",
                 "rate": 'A rate such as "100/m".',
                 "key": "Change the limit of only this key.",
+                "key_id": "Instead of a key that is hidden, its `key_id` on the Limits page.",
             },
         ),
         ActionRoute(

@@ -10,7 +10,7 @@ import msgspec
 from celery.utils.saferepr import saferepr
 
 from celeriac.console import reads
-from celeriac.console.context import ConsoleContext
+from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import (
     ActionResult,
     ActionRoute,
@@ -19,15 +19,23 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import Button, buttons_for, link_to
-from celeriac.console.rendering import quote_path_segment
+from celeriac.console.pages.workflows import draw_workflow, read_workflow_with_id
+from celeriac.console.problems import (
+    Button,
+    awaited_call_buttons,
+    buttons_for,
+    describe_waiting_calls,
+    link_to,
+)
+from celeriac.console.rendering import quote_path_segment, truncate_to_one_line
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.console.values import name_arguments
 from celeriac.control import cancelling
 from celeriac.control.access.arguments import format_argument_values
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import audited_action
-from celeriac.control.actions import rerunning, rescheduling
+from celeriac.control.actions import rerunning, rescheduling, skipping
+from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
 from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
 from celeriac.control.explaining.describing import describe_task, format_facts, readable_facts
@@ -40,12 +48,16 @@ from celeriac.control.explaining.verdict import Command
 from celeriac.control.explaining.why import explain
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.approvals import Approval, describe_approval
+from celeriac.control.listing.following import follow_ids
+from celeriac.control.listing.membership import upcoming_steps
+from celeriac.control.listing.workflows import Workflow
 from celeriac.control.runs import lifecycle_state
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
 from celeriac.errors import ConsoleError
 from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.arguments import declared_signature
+from celeriac.message.canvas import MAX_STEPS
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Public, Repr, Traceback
 from celeriac.pending import PendingTask
@@ -54,12 +66,14 @@ from celeriac.plan import Plan, policy_for
 from celeriac.plan.tables.tasks import Arguments
 from celeriac.records import Letter, LetterFilter
 from celeriac.records.tracebacks import Frame, parse_traceback_frames
+from celeriac.runtime import effective_task_policy
 from celeriac.steps import Progress as Checkpoints
-from celeriac.units import format_duration, format_elapsed_seconds
+from celeriac.units import format_count, format_duration, format_elapsed_seconds
 
 T = TypeVar("T")
 
 _MAX_LETTERS = 20
+_NAME_MAX_CHARS = 80
 _UNFINISHED_VERDICTS = ("waiting", "delayed", "retrying", "fetched", "running")
 _EMPTY = ("()", "[]", "{}")
 _RESULT_MAX_CHARS = 16 * 1024
@@ -98,6 +112,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         tags: The values of its celeriac-tags header.
         letter: The id of its unresolved dead letter.
         troubles: The parts of the page that could not be loaded, with the reasons.
+        awaited_call: The call that has stopped its ordered key: this one, or an earlier one.
+        workflow: The workflow, if the id is that of a group, of a step that has not been sent, or of the last step.
     """
 
     id: Public[str]
@@ -129,6 +145,8 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     parent_id: Public[str | None]
     group_id: Public[str | None]
     troubles: Public[dict[str, str]]
+    awaited_call: AwaitedCall | None = None
+    workflow: Workflow | None = None
 
 
 class _StoredTaskData:
@@ -193,6 +211,49 @@ class _StoredTaskData:
             return bool(self.described.key)
         return self._read("key", self.id, lambda: self._context.history.recorded_key(self.id)) is not None
 
+    @property
+    def is_sent(self) -> bool:
+        """Whether a task with this id is known. A group has none, and a later step has none yet."""
+        has_message = self.run is not None and (self.run.run.description.is_full or self.run.outcome.attempts)
+        return bool(has_message or self.pending or self.letter or self.outcome.state == "SUCCESS")
+
+    def read_workflow(self) -> Workflow | None:
+        if self.is_sent and not self._is_last_step():
+            return None
+        return self._note_error("workflow", read_workflow_with_id(self._context, self.id))
+
+    def _is_last_step(self) -> bool:
+        parent_id = self.described.parent_id
+        if not parent_id or (self.run and upcoming_steps(self.run)):
+            return False
+        parent = self._read("history", parent_id, lambda: self._context.history.get(parent_id))
+        return parent is not None and any(step.task_id == self.id for step in upcoming_steps(parent))
+
+    def read_awaited_call(self) -> AwaitedCall | None:
+        pending, letter = self.pending, self.letter
+        if pending and pending.is_ordered and pending.holders:
+            if pending.holder_state in ("running", "queued"):
+                return None
+            return AwaitedCall(
+                task_id=pending.holders[0], letter=pending.letter, waiting=pending.backlog or 0
+            )
+        if letter and letter.state in OPEN:
+            return self._note_error("ordered key", reads.read_awaited_call(self._context, self.id, letter.id))
+        if self._may_hold_up_key():
+            return self._note_error("ordered key", reads.read_awaited_call(self._context, self.id))
+        return None
+
+    def _may_hold_up_key(self) -> bool:
+        context, name = self._context, self.task
+        if self.state not in (None, *UNFINISHED) or self.answer is None or context.plan.observing:
+            return False
+        if self.answer.verdict == "running":
+            return False
+        if name is None:  # Nothing but its key remembers a call whose message was lost.
+            return self.answer.verdict in ("unknown", "lost-sight")
+        policy = self._read("policy", name, lambda: effective_task_policy(context.plan, context.app(), name))
+        return policy is not None and bool(policy.ordered)
+
     def read_running_task_info(self) -> LiveTaskInfo | None:
         explanation = self.answer
         if explanation is None or explanation.verdict != "running" or self._context.plan.observing:
@@ -221,7 +282,9 @@ class _StoredTaskData:
 
     def _read(self, part: str, key: str, read: Callable[[], T]) -> T | None:
         """Return the value of a cached read, or record its error."""
-        reading = self._context.cached_read((part, key), read)
+        return self._note_error(part, self._context.cached_read((part, key), read))
+
+    def _note_error(self, part: str, reading: ReadResult[T]) -> T | None:
         if reading.error:
             self.errors[part] = reading.error
         return reading.value
@@ -304,6 +367,8 @@ def _build_view(
         root_id=described.root_id,
         parent_id=described.parent_id,
         group_id=described.group_id,
+        awaited_call=task_data.read_awaited_call(),
+        workflow=task_data.read_workflow(),
         troubles=task_data.errors,
     )
 
@@ -328,7 +393,20 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
     is_member = has_children or (
         view.group_id or view.parent_id or (run and run.detail("steps")) or "comes after" in view.facts
     )
+    workflow = view.workflow
+    is_recorded_member = workflow.count if workflow else is_member
+    step = workflow.find_inner_step(view.id) if workflow else None
+    is_workflow = workflow is not None and step is None and not task_data.is_sent
+    title = view.task or "Task"
+    if step is not None:
+        title = step.task
+    elif workflow is not None and is_workflow:
+        title = workflow.name or title
     return {
+        "heading": title,
+        "is_workflow": is_workflow,
+        "is_sent": task_data.is_sent,
+        "drawing": draw_workflow(workflow) if workflow else None,
         "state": task_data.state,
         "details": readable_facts(explanation, view.sentence, view.facts) if explanation else view.facts,
         "disagreement": explanation and explanation.disagreement,
@@ -341,7 +419,7 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
         "stack_frames": parse_traceback_frames(view.live.stack if view.live else None),
         "repeat": next((item for item in repeats if item.kind in UNPLANNED), None),
         "has_key": task_data.has_key(),
-        "workflow_id": view.id if is_member else None,
+        "workflow_id": view.id if is_recorded_member else None,
     }
 
 
@@ -352,16 +430,68 @@ def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
     command = answer.command if answer else None
     # A group or an unsent step has no state, but takes the verdict of the tasks that it is waiting for.
     is_unfinished = state in UNFINISHED or view.verdict in _UNFINISHED_VERDICTS
+    if view.workflow is not None and not task_data.is_sent:
+        # The last step can have a result while earlier tasks are still running.
+        is_ended_step = state is not None and view.workflow.find_inner_step(view.id) is not None
+        is_unfinished = view.workflow.unfinished > 0 and not is_ended_step
+    awaited = view.awaited_call
+    buttons = awaited_call_buttons(awaited)
+    if not buttons and answer and answer.next_step:
+        buttons = _unblocking_buttons(context, pending)
     return {
         "can_cancel": is_unfinished,
+        "cancellation": _describe_cancellation(context, task_data, view) if is_unfinished else None,
+        "waiting_calls": describe_waiting_calls(awaited) if awaited else "",
         "can_reschedule": state == "scheduled" and pending is not None,
         "can_rerun": state not in (None, *UNFINISHED)
         and view.letter is None
         and rerunning.find_original_call(context.app(), task_data.run) is not None,
-        "buttons": _unblocking_buttons(context, pending) if answer and answer.next_step else (),
+        "buttons": buttons,
         "waits_for": _link_to_what_task_waits_for(context, pending, command),
         "has_command": command is not None,
     }
+
+
+def _describe_cancellation(
+    context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
+) -> tuple[str, str]:
+    """Return the question of the Cancel form, and the label of its button."""
+    if not task_data.is_sent:
+        return _describe_cancellation_of_canvas(context, view), "Cancel tasks"
+    name = truncate_to_one_line(view.task or "", _NAME_MAX_CHARS)
+    sentences = [
+        f"Cancel 1 task, {name} {truncate_to_one_line(view.id, _NAME_MAX_CHARS)}?",
+        "If it is running, it is terminated where its executor allows that.",
+    ]
+    run = task_data.run
+    if run is None or not run.outcome.attempts:
+        sentences.append("Any later steps of its workflow will not run either.")
+    elif steps := upcoming_steps(run):
+        at_least = "At least " if len(steps) >= MAX_STEPS else ""
+        later = format_count(sum(step.count for step in steps), "later task")
+        sentences.append(f"{at_least}{later} of its workflow will not run either.")
+    if view.awaited_call is not None and view.awaited_call.task_id == view.id:
+        sentences += [describe_waiting_calls(view.awaited_call), "Its key continues without it."]
+    return " ".join(sentences), "Cancel task"
+
+
+def _describe_cancellation_of_canvas(context: ConsoleContext, view: TaskView) -> str:
+    """Say what cancelling does for the id of a group, or of a step that has not been sent."""
+    terminated = "A running task is terminated where its executor allows that."
+    found, gaps = context.cached_read(
+        ("canvas", view.id), lambda: follow_ids(context.plan, context.app(), [view.id]), stale_s=10.0
+    ).value or ({}, [])
+    tasks = found.get(view.id)
+    if tasks is None:
+        return f"Cancel the unfinished tasks that this id stands for? They could not be counted. {terminated}"
+    unsent = len(tasks.unsent - tasks.sent)
+    total = format_count(len(tasks.sent) + unsent, "task")
+    if gaps:
+        total = f"at least {total}"
+    if not tasks.sent:
+        return " ".join([f"Cancel {total} that no worker has received? No running task is stopped.", *gaps])
+    question = f"Cancel {total} of this workflow: {len(tasks.sent):,} queued or running, and {unsent:,} not yet sent?"
+    return " ".join([question, terminated, *gaps])
 
 
 def authorize_and_audit_reveal(
@@ -397,11 +527,20 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
             "The task was revoked, but has not been confirmed as stopped. "
             "A task that is running in a thread cannot be interrupted, and will run to its end."
         )
+    elif outcome.count > 1:
+        message = f"Cancelled {format_count(outcome.count, 'task')}."
     elif outcome.count:
         message = "Cancelled."
     else:
         message = "The task had already finished." if outcome.ended else "No queue or worker has this task."
     return ActionResult(" ".join([message, *outcome.unseen]), task_page_path(task_id), outcome)
+
+
+def skip_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Let an ordered key continue without the call that it is waiting for."""
+    task_id = request.path["task"]
+    skipping.skip(context.plan, context.app(), [task_id])
+    return ActionResult("Skipped. Its key continues.", task_page_path(task_id))
 
 
 def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -573,6 +712,13 @@ SECTION = ConsoleSection(
     ],
     [
         ActionRoute("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
+        ActionRoute(
+            "/tasks/{task}/skip",
+            "cancel",
+            skip_task,
+            "Let an ordered key continue without this call. A dead letter is kept, and any other call is revoked",
+            stays=True,
+        ),
         ActionRoute(
             "/tasks/{task}/tell",
             "tell",

@@ -12,6 +12,7 @@ import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
+from celeriac.console.key_ids import find_task_with_key
 from celeriac.console.page import (
     ActionResult,
     ActionRoute,
@@ -21,6 +22,7 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import authorize_and_audit_reveal
+from celeriac.console.pages.workflows import draw_workflow, read_workflow_with_id
 from celeriac.console.search_box import format_search, format_term, parse_search
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.actions.bulk import (
@@ -37,6 +39,7 @@ from celeriac.control.listing.search import (
     WAITING,
     TaskSearchPage,
 )
+from celeriac.control.listing.workflows import Workflow
 from celeriac.errors import ConsoleError
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import HIDDEN, Error, Masked, Public, Repr
@@ -47,6 +50,8 @@ from celeriac.units import format_count, parse_duration
 
 _PAGE_SIZE = 50
 _MAX_IDS = 1000
+#: Most text that matches no task is not a workflow's id either, so the list does not wait long for that search.
+_WORKFLOW_TIMEOUT_S = 2.0
 _FILTERS = {each.name: each.help for each in FILTERS}
 _SELECTION = {
     **_FILTERS,
@@ -104,6 +109,7 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
         skip: Pass this as `skip` to get more pending tasks.
         are_kept: Whether the plan records history.
         gaps: The stores that could not be searched.
+        workflow: If no task matches, the workflow that has the search text as its id, or as that of an unsent step.
     """
 
     runs: Masked[tuple[RunLine, ...]]
@@ -116,13 +122,16 @@ class RunList(msgspec.Struct, frozen=True, kw_only=True):
     skip: int | None
     are_kept: bool
     gaps: Public[tuple[str, ...]]
+    workflow: Workflow | None = None
 
 
 def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
     """List the tasks that match the query."""
     privacy = context.privacy_rules_for(request.actor)
     search_terms = parse_search(request.query.get("search", ""), _FILTERS)
-    request = request._replace(query={**request.query, **search_terms})
+    request = request._replace(
+        query={**request.query, **search_terms, **_filters_of_key_id(context, request)}
+    )
     filters = _read_filters(request.query)
     query = _build_task_query(context, request, filters)
     after = request.query.get("after") or None
@@ -156,6 +165,10 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
         if used.get("state") in estimated:
             count = None
 
+    workflow = None
+    if not found.tasks and used.keys() == {"q"} and " " not in used["q"]:
+        workflow = read_workflow_with_id(context, used["q"], _WORKFLOW_TIMEOUT_S).value
+
     permitted = [verb for verb in ("cancel", "replay", "discard") if request.actor.allows(verb)]
     may_resolve = "replay" in permitted or "discard" in permitted
     includes_failed = "failed" in (query.states or ())
@@ -183,6 +196,7 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
             skip=found.skip,
             are_kept=context.history.is_recording_enabled,
             gaps=found.gaps,
+            workflow=workflow,
         ),
         {
             "filters": filters,
@@ -192,6 +206,10 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
             "filter_help": {name: text for name, text in _FILTERS.items() if name != "q"},
             "as_of": as_of,
             "dead": dead,
+            "has_awaited_letters": bool(
+                has_dead and may_resolve and reads.read_awaited_letters(context).value
+            ),
+            "drawing": draw_workflow(workflow) if workflow else None,
             "silent": reads.find_workers_not_sending_events(context),
             "unfinished": UNFINISHED,
             "needs_sent_events": needs_sent_events,
@@ -199,6 +217,14 @@ def list_tasks(context: ConsoleContext, request: PageRequest) -> PageContent:
             "hides_strings": privacy.argument_visibility(None) != "full",
         },
     )
+
+
+def _filters_of_key_id(context: ConsoleContext, request: PageRequest) -> dict[str, str]:
+    """Return the search that any user may make for the tasks with a key of the Limits page."""
+    if not request.query.get("key_id"):
+        return {}
+    example = find_task_with_key(context, request.query["key_id"])
+    return {"samekey": example.id, "task": example.task or ""}
 
 
 def _with_readable_times(request: PageRequest, filters: dict[str, str]) -> dict[str, str]:
@@ -487,6 +513,7 @@ SECTION = ConsoleSection(
             query={
                 **_FILTERS,
                 "search": 'Text and filters in one string, such as "state:failed since:2h timeout".',
+                "key_id": "The `key_id` of a key on the Limits page. Finds the calls of one task with that key.",
                 "after": "The `after` of the previous page.",
                 "skip": "The `skip` of the previous page.",
             },

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac.console.context import ConsoleContext
+from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.errors import not_found_error
 from celeriac.console.page import (
     ActionResult,
@@ -35,13 +35,14 @@ from celeriac.control.listing.workflows import (
     Node,
     Workflow,
     add_queued_and_lost_tasks,
+    build_pending_workflow,
     build_workflow,
     find_recorded_members,
 )
-from celeriac.errors import AppError, ConsoleError
+from celeriac.errors import AppError, ConsoleError, RecordsError
 from celeriac.message.user_data import Public
 from celeriac.pending.states import UNFINISHED
-from celeriac.records import FINAL, RunRecord
+from celeriac.records import RunRecord
 
 _MAX_WORKFLOWS = 50
 #: The number of tasks that the list is built from, without and with a filter.
@@ -82,6 +83,17 @@ class NodePosition(NamedTuple):
     x: int
     y: int
     node: Node
+
+
+class Drawing(NamedTuple):
+    """The graph of a workflow, in pixels. Each edge has the coordinates of its two ends."""
+
+    boxes: list[NodePosition]
+    edges: list[tuple[int, int, int, int]]
+    width: int
+    height: int
+    box_width: int = _WIDTH
+    box_height: int = _HEIGHT
 
 
 class StepBar(NamedTuple):
@@ -177,27 +189,51 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
         lambda: add_queued_and_lost_tasks(context.plan, context.app(), recorded),
     )
     graph = current.value or recorded
-    boxes = _lay_out_graph_nodes(graph.nodes)
     bars = _lay_out_time_bars(graph.nodes, time.time())
+    return PageContent(
+        graph,
+        {
+            "drawing": draw_workflow(graph),
+            "bars": bars,
+            "total_s": max((bar.offset_s + bar.wait_s + bar.run_s for bar in bars), default=0.0),
+            "live_error": current.error,
+            "unsent": graph.count_tasks(NOT_SENT),
+        },
+    )
+
+
+def read_workflow_with_id(
+    context: ConsoleContext, name: str, timeout_s: float | None = None
+) -> ReadResult[Workflow | None]:
+    """Return the workflow that has a group or a step with this id, from the history or else from pending messages."""
+
+    def read() -> Workflow | None:
+        try:
+            recorded = build_workflow(context.history, name)
+        except RecordsError as error:
+            if not error.is_not_found:
+                raise
+            return build_pending_workflow(context.plan, context.app(), name)
+        if recorded.name is None:
+            return None
+        return add_queued_and_lost_tasks(context.plan, context.app(), recorded)
+
+    return context.cached_read(("workflow with id", name), read, timeout_s=timeout_s, stale_s=10.0)
+
+
+def draw_workflow(workflow: Workflow) -> Drawing:
+    """Lay out the graph of a workflow."""
+    boxes = _lay_out_graph_nodes(workflow.nodes)
     edges = [
         (boxes[before].x + _WIDTH, boxes[before].y + _HEIGHT // 2, box.x, box.y + _HEIGHT // 2)
         for box in boxes.values()
         for before in box.node.after
     ]
-    return PageContent(
-        graph,
-        {
-            "boxes": list(boxes.values()),
-            "edges": edges,
-            "bars": bars,
-            "total_s": max((bar.offset_s + bar.wait_s + bar.run_s for bar in bars), default=0.0),
-            "width": max(box.x for box in boxes.values()) + _WIDTH + 2,
-            "height": max(box.y for box in boxes.values()) + _HEIGHT + 2,
-            "box_size": (_WIDTH, _HEIGHT),
-            "live_error": current.error,
-            "dead": sum(node.states.get("dead", 0) for node in graph.nodes),
-            "is_unfinished": any(node.states.keys() - {*FINAL, NOT_SENT} for node in graph.nodes),
-        },
+    return Drawing(
+        boxes=list(boxes.values()),
+        edges=edges,
+        width=max(box.x for box in boxes.values()) + _WIDTH + 2,
+        height=max(box.y for box in boxes.values()) + _HEIGHT + 2,
     )
 
 

@@ -127,9 +127,17 @@
     return control.id || `${nameOf(control, control.matches("button, summary") ? control.textContent : control.tagName)} ${target}`;
   };
 
+  // Rows that are sorted by their activity would otherwise move while the user is reading. New rows come first.
+  const keepOrder = (main) => {
+    const places = new Map(all("[data-steady] > tr[id]", page).map((row, index) => [row.id, index]));
+    const placeOf = (row) => places.get(row.id) ?? -1;
+    for (const body of all("[data-steady]", main)) body.append(...[...body.rows].sort((a, b) => placeOf(a) - placeOf(b)));
+  };
+
   // Merging can remove the focused element, or reuse it for another link or action.
   const merge = async (text) => {
     const update = create("template", { innerHTML: text });
+    keepOrder(update.content);
     enhance(update.content.querySelector("main"));
     const focused = page.contains(document.activeElement) ? document.activeElement : null;
     const purpose = focused && purposeOf(focused);
@@ -244,6 +252,12 @@
   const graph = page.querySelector(".graph");
   const step = (graph?.querySelector("rect.bad") ?? graph?.querySelector("rect.late"))?.getBoundingClientRect();
   if (step) graph.scrollLeft = step.right + 40 - graph.getBoundingClientRect().right;
+
+  // A rejected form has come back at the address of its action, and may be inside a closed section.
+  if (document.body.dataset.address) {
+    history.replaceState(null, "", document.body.dataset.address);
+    for (const section of all("details:has(.confirm[open])")) section.open = true;
+  }
 
   enhance(document.getElementById("main"));
   formatTimes();

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING
 
+import msgspec
 from celery import states
 
 from celeriac.app.pending import PendingTasks
@@ -16,9 +17,11 @@ from celeriac.coordination.permits import UNLIMITED, PermitHolder, task_id_of_ti
 from celeriac.errors import FlowError
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.interventions.revocations import store_revocations
 from celeriac.flow.messages import permit_ticket_of_task_id
 from celeriac.flow.permits.ordering import HeldKeys, OrderedKeys
+from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote
@@ -26,6 +29,21 @@ from celeriac.units import format_count
 
 if TYPE_CHECKING:
     from celery import Celery
+
+
+class AwaitedCall(msgspec.Struct, frozen=True, kw_only=True):
+    """The call that has stopped an ordered key: a dead letter, a delayed call or an overdue one.
+
+    Attributes:
+        letter: The id of its dead letter, if it has one.
+        waiting: The number of later calls of the key.
+        is_estimated: `waiting` comes from a sample.
+    """
+
+    task_id: Public[str]
+    letter: Public[str | None]
+    waiting: int
+    is_estimated: bool = False
 
 
 def read_held_keys(plan: Plan) -> HeldKeys:
@@ -36,6 +54,53 @@ def read_held_keys(plan: Plan) -> HeldKeys:
     """
     with closing(FlowContext(plan)) as context:
         return OrderedKeys(context).find_held_keys()
+
+
+def find_awaited_call(app: Celery, task_id: str, letter: str | None = None) -> AwaitedCall | None:
+    """Return what waits behind a task, if it has stopped an ordered key.
+
+    With the id of the task's dead letter, only the keys that wait for dead letters are searched.
+
+    Raises:
+        CoordinationError: If the coordination store is unavailable.
+    """
+    flow = get_flow_control(app)
+    if letter is None:
+        limits = list(_find_turns(flow, [task_id])[task_id])
+    else:
+        digest = short_sha256_digest(permit_ticket_of_task_id(task_id))
+        holds = [hold for hold in flow.holds.read() if hold.letter == letter or hold.task == digest]
+        limits = list(map(flow.holds.limit_of, holds))
+    if not limits:
+        return None
+    for limit, wait in OrderedKeys(flow.context).read_waits(limits).items():
+        if wait.is_holding_key:
+            (usage,) = flow.context.permits.read_limit_usage([limit])
+            return AwaitedCall(task_id=task_id, letter=wait.letter, waiting=usage.parked)
+    return None
+
+
+def read_awaited_letters(app: Celery) -> dict[str, list[str]]:
+    """Return the dead letters that ordered keys are waiting for, each with the permit queues of those keys.
+
+    Raises:
+        CoordinationError: If the coordination store is unavailable.
+    """
+    holds = get_flow_control(app).holds
+    limits: dict[str, list[str]] = {}
+    for hold in holds.read():
+        limits.setdefault(hold.letter, []).append(holds.limit_of(hold))
+    return limits
+
+
+def count_waiting_calls(app: Celery, limits: Collection[str]) -> int:
+    """Return the number of calls that are waiting in these permit queues.
+
+    Raises:
+        CoordinationError: If the coordination store is unavailable.
+    """
+    usages = get_flow_control(app).context.permits.read_limit_usage(list(limits))
+    return sum(usage.parked for usage in usages)
 
 
 def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:

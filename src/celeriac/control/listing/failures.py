@@ -41,7 +41,12 @@ def group_failed_runs_by_error(history: History) -> list[FailureGroup]:
 
 def count_messages(runs: list[RunRecord]) -> Counter[str | None]:
     """Count the runs that have failed with each exception message."""
-    return Counter(_last_exception_name_and_message(run)[1] for run in runs)
+    return Counter(map(last_message, runs))
+
+
+def last_message(run: RunRecord) -> str | None:
+    """Return the message of a run's last exception."""
+    return _last_exception_name_and_message(run)[1]
 
 
 def _fault_of(run: RunRecord, traceback: str | None) -> str:

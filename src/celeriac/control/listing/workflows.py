@@ -1,10 +1,12 @@
-"""Builds the graph of a chain, group or chord from the history, including the steps that have not been sent yet."""
+"""Builds the graph of a chain, group or chord from the history or from its messages, with its unsent steps."""
 
 from __future__ import annotations
 
+import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 from celery import Celery
@@ -15,6 +17,7 @@ from celeriac.control.listing.chords import find_lost_chord
 from celeriac.control.listing.membership import (
     MAX_RUNS,
     Members,
+    decode_pending_messages,
     find_members,
     first_run,
     upcoming_steps,
@@ -22,10 +25,11 @@ from celeriac.control.listing.membership import (
 )
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
+from celeriac.message.canvas import MAX_STEPS, upcoming_canvas_tasks, upcoming_stage_ids, upcoming_task_ids
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
-from celeriac.records import FINAL, RunRecord
+from celeriac.records import FINAL, PlannedStep, RunRecord
 from celeriac.records.run import without_blocked_starts
 
 #: The state of a step that has no history and is in no queue.
@@ -105,6 +109,43 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     lost: Public[tuple[str, ...]] = ()
     name: Public[str | None] = None
 
+    def count_tasks(self, state: str) -> int:
+        """Return the number of its tasks in a state."""
+        return sum(node.states.get(state, 0) for node in self.nodes)
+
+    @property
+    def unfinished(self) -> int:
+        """The number of its tasks that have been sent, and have not finished."""
+        states = {state for node in self.nodes for state in node.states}
+        return sum(map(self.count_tasks, states - {*FINAL, NOT_SENT}))
+
+    @property
+    def may_have_more_tasks(self) -> bool:
+        """Whether tasks can be missing, because a group's queued members and a chain's far steps are not all read."""
+        unsent_steps = sum(NOT_SENT in node.states for node in self.nodes)
+        return self.is_cut or unsent_steps >= MAX_STEPS or any(node.group_id for node in self.nodes)
+
+    def find_inner_step(self, task_id: str) -> Node | None:
+        """Return the step that has a task id, unless it is the only last step, whose id is that of the workflow."""
+        last_depth = max(node.depth for node in self.nodes)
+        last_tasks = sum(node.count for node in self.nodes if node.depth == last_depth)
+        for node in self.nodes:
+            if node.task_id == task_id and (node.depth < last_depth or last_tasks > 1):
+                return node
+        return None
+
+
+class _SentTask(NamedTuple):
+    """A task of a workflow, as its history or its message describes it."""
+
+    id: str
+    task: str
+    state: str
+    group_id: str | None
+    parent_id: str | None
+    upcoming: Sequence[PlannedStep]
+    run: RunRecord | None = None
+
 
 @dataclass
 class _WorkflowStep:
@@ -135,7 +176,7 @@ def build_workflow(history: History, member_id: str) -> Workflow:
     if not any(member_id in (run.run.task_id, run.run.description.group_id) for run in runs):
         root_id = runs[0].run.description.root_id or runs[0].run.task_id
     ordered = sorted(runs, key=lambda run: run.outcome.began_at)[:MAX_RUNS]
-    nodes = _build_graph_nodes(_group_runs_into_steps(ordered))
+    nodes = _build_graph_nodes(_group_tasks_into_steps(list(map(_sent_task_of_run, ordered))))
     return Workflow(
         root_id=root_id,
         name=name,
@@ -146,6 +187,48 @@ def build_workflow(history: History, member_id: str) -> Workflow:
         seen_at=max(run.outcome.seen_at for run in ordered),
         waiting_for=_first_failed_or_unfinished_step(nodes),
     )
+
+
+def build_pending_workflow(plan: Plan, app: Celery, name: str) -> Workflow | None:
+    """Return the rest of the workflow whose pending messages name a group or a later step. It needs no history."""
+    tasks: list[_SentTask] = []
+    for message, body in decode_pending_messages(plan, app, []):
+        group_id = message.headers.get("group")
+        if name != group_id and name not in upcoming_task_ids(body) | upcoming_stage_ids(body):
+            continue
+        upcoming = [PlannedStep(*step) for step in upcoming_canvas_tasks(body)]
+        tasks.append(_SentTask(message.id, message.name or "?", "reserved", group_id, None, upcoming))
+        if len(tasks) == MAX_RUNS:
+            break
+    if not tasks:
+        return None
+    states = _read_pending_states(plan, app, {task.id for task in tasks})
+    tasks = [task._replace(state=states.get(task.id, task.state)) for task in tasks]
+    nodes = _build_graph_nodes(_group_tasks_into_steps(tasks))
+    last_steps = [step.task for step in sorted(tasks[0].upcoming, key=lambda step: step.stage)[-1:]]
+    now = time.time()
+    return Workflow(
+        root_id=name,
+        name=" → ".join([tasks[0].task, *last_steps]),
+        nodes=nodes,
+        count=0,
+        is_cut=len(tasks) == MAX_RUNS,
+        began_at=now,
+        seen_at=now,
+        waiting_for=_first_failed_or_unfinished_step(nodes),
+    )
+
+
+def _read_pending_states(plan: Plan, app: Celery, ids: set[str]) -> dict[str, str]:
+    """Return the states of tasks. Of those that workers are holding, only a few are looked up."""
+    with PendingTasks(plan, lambda: app) as pending:
+        states: dict[str, str] = {
+            task.id: task.state for task in pending.scan(TaskFilter(ids=frozenset(ids))).tasks
+        }
+        for task_id in sorted(ids - states.keys())[:_MAX_LOOKUPS]:
+            if (task := pending.find(task_id).task) is not None:
+                states[task_id] = task.state
+    return states
 
 
 def find_recorded_members(history: History, member_id: str) -> Members:
@@ -222,27 +305,40 @@ def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[
         )
 
 
-def _group_runs_into_steps(runs: list[RunRecord]) -> list[_WorkflowStep]:
+def _sent_task_of_run(run: RunRecord) -> _SentTask:
+    description = run.run.description
+    return _SentTask(
+        id=run.run.task_id,
+        task=description.task or "?",
+        state=run.outcome.state,
+        group_id=description.group_id,
+        parent_id=description.parent_id,
+        upcoming=upcoming_steps(run),
+        run=run,
+    )
+
+
+def _group_tasks_into_steps(tasks: list[_SentTask]) -> list[_WorkflowStep]:
     steps: list[_WorkflowStep] = []
     by_key: dict[tuple[str, str], int] = {}
     by_id: dict[str, int] = {}
-    for run in runs:
-        description, task_id = run.run.description, run.run.task_id
-        key = (description.task or "?", description.group_id or task_id)
+    for task in tasks:
+        key = (task.task, task.group_id or task.id)
         if key not in by_key:
             by_key[key] = len(steps)
-            steps.append(_WorkflowStep(key[0], description.group_id))
-        by_id[task_id] = by_key[key]
-        steps[by_key[key]].states[task_id] = run.outcome.state
-        steps[by_key[key]].runs.append(run)
-    for run in runs:
-        number = by_id[run.run.task_id]
-        if run.run.description.parent_id in by_id:
-            steps[number].after.add(by_id[run.run.description.parent_id])
+            steps.append(_WorkflowStep(task.task, task.group_id))
+        by_id[task.id] = by_key[key]
+        steps[by_key[key]].states[task.id] = task.state
+        if task.run is not None:
+            steps[by_key[key]].runs.append(task.run)
+    for task in tasks:
+        number = by_id[task.id]
+        if task.parent_id in by_id:
+            steps[number].after.add(by_id[task.parent_id])
         previous = {number}
-        for stage in sorted({planned.stage for planned in upcoming_steps(run)}):
+        for stage in sorted({planned.stage for planned in task.upcoming}):
             current = set()
-            for planned in (planned for planned in upcoming_steps(run) if planned.stage == stage):
+            for planned in (planned for planned in task.upcoming if planned.stage == stage):
                 planned_id = planned.task_id or f"\0{planned.task}"
                 if planned_id not in by_id:
                     started = [
