@@ -64,8 +64,8 @@ OPERATIONS = (
     *("/failures/{fault}", "/queues/default", "/tasks/{middle}"),
     *("pause queue:q1", "resume queue:q1", "cancel {middle}"),
 )
-#: What reports on ordered keys. The notifier makes the same readings as `doctor`.
-KEY_OPERATIONS = ("scrape", "status", "limits", "doctor", "/", "/limits", "/doctor", "/queues/default")
+#: What reports on ordered keys. The notifier and the Overview make the readings of `doctor` in the background.
+KEY_OPERATIONS = ("scrape", "status", "limits", "doctor", "/limits")
 _QUEUES = ["default", "low", *(f"q{number}" for number in range(18))]
 _PLAN = f"""\
 [celeriac]
