@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -312,7 +313,8 @@ class TaskRunLimitEnforcer:
             run.unused = []
 
     def _release_after_run(self, run: _RunAttempt) -> None:
-        run.is_requeued = (error := sys.exception()) is not None and _is_requeued_after(error)
+        error = sys.exception()
+        run.is_requeued = error is not None and _is_requeued_after(error)
         self._release_permits(run, None)
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
@@ -321,37 +323,56 @@ class TaskRunLimitEnforcer:
         run.permits = []
         unused = run.unused
         run.unused = []
-        by_reservation: dict[timedelta, list[Permit]] = {}
-        wait = refusal.wait if refusal else timedelta()
-        if isinstance(refusal, Suspension):
-            wait += refusal.parked_for
+        limits = [limit for limit, _ in permits]
+        by_reservation: dict[timedelta, list[Permit]] = defaultdict(list)
         for limit, permit in permits:
             self.leases.stop_renewing(permit)
             if refusal is None:
-                is_requeued_in_turn = run.is_requeued and run.acks_late and limit.capacity == 1
-                continues_in_order = run.may_continue and permit.run.endswith(ORDERED_RUN)
-                stays_reserved = is_requeued_in_turn or continues_in_order
+                keeps_turn = _keeps_turn_after_run(run, limit, permit)
             else:
-                # A shared limit is only held back if its other tasks could not run either.
-                is_shared = limit.kind in ("limit", "limit_rate")
-                stays_reserved = not is_shared or run.keeps_shared_turns
-                if isinstance(refusal, Suspension):
-                    if limit in kept_while_waiting([each for each, _ in permits]):
-                        stays_reserved = True
-                    elif wait:
-                        stays_reserved = False
+                keeps_turn = _keeps_turn_while_deferred(run, refusal, limit, limits)
             reserve_for = timedelta()
-            if stays_reserved and permit.ticket == ticket_of(run.message):
-                reserve_for = wait + reservation_ttl(limit.kind)
-            by_reservation.setdefault(reserve_for, []).append(permit)
+            # A copy of a running call holds its permit under another ticket, which no message will use again.
+            if keeps_turn and permit.ticket == ticket_of(run.message):
+                reserve_for = _time_away(refusal) + reservation_ttl(limit.kind)
+            by_reservation[reserve_for].append(permit)
         for reserve_for, released in by_reservation.items():
             self._releaser.release(released, reserve_for)
-        if refusal is not None:
-            ordered = self._rules.ordered_limit_for(run.policy, run.message)
-            if ordered:
-                unused = [name for name in unused if name != ordered.name]
+        # A deferred `ordered` call keeps its turn, even if it was refused before it acquired that permit.
+        if refusal is not None and (ordered := self._rules.ordered_limit_for(run.policy, run.message)):
+            unused = [name for name in unused if name != ordered.name]
         if unused:
             self._releaser.cancel_reservations(run.message, unused)
+
+
+def _keeps_turn_after_run(run: _RunAttempt, limit: PermitQueueSpec, permit: Permit) -> bool:
+    """Return whether a call runs again before the next one, in an `ordered` retry or in a redelivery."""
+    if run.may_continue and permit.run.endswith(ORDERED_RUN):
+        return True
+    return run.is_requeued and run.acks_late and limit.capacity == 1
+
+
+def _keeps_turn_while_deferred(
+    run: _RunAttempt, refusal: NotNow, limit: PermitQueueSpec, held: list[PermitQueueSpec]
+) -> bool:
+    """Return whether a deferred or suspended call keeps its turn in one of the limits that it has held."""
+    if isinstance(refusal, Suspension):
+        if limit in kept_while_waiting(held):
+            return True
+        if _time_away(refusal):
+            return False
+    # A shared limit is only held back if its other tasks could not run either.
+    is_shared = limit.kind in ("limit", "limit_rate")
+    return not is_shared or run.keeps_shared_turns
+
+
+def _time_away(refusal: NotNow | None) -> timedelta:
+    """Return how long it can take until a call comes back."""
+    if refusal is None:
+        return timedelta()
+    if isinstance(refusal, Suspension):
+        return refusal.wait + refusal.parked_for
+    return refusal.wait
 
 
 def _new_run_id(run: _RunAttempt, limit: PermitQueueSpec) -> str:

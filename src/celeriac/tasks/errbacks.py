@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import copy
-from typing import Any
+from typing import Any, cast
 
 from celery import Celery
 from celery.canvas import Signature
@@ -56,7 +56,9 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
 
 
 def _task_with_policy(app: Celery, errback: Signature) -> BoundTask | None:
-    task: Any = None if errback.subtask_type else app.tasks.get(errback.task)
+    if errback.subtask_type:
+        return None
+    task = cast("BoundTask | None", app.tasks.get(errback.task))
     if task is None or policy_of(task) == NO_POLICY:
         return None
     return task

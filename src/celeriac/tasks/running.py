@@ -12,11 +12,12 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import Token
 from datetime import timedelta
 from functools import partial, wraps
-from types import CoroutineType
+from types import CoroutineType, TracebackType
 from typing import Any
 
 import msgspec
@@ -122,6 +123,15 @@ class RunContext(msgspec.Struct):
         """Enter a context, and leave it when the function has returned or raised."""
         self.held = self.held or ExitStack()
         self.held.enter_context(context)
+
+    def __enter__(self) -> None:
+        """Begin the block in which stages can call `hold`."""
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self.held is not None:
+            self.held.__exit__(kind, error, trace)
 
     def is_final(self, error: Exception) -> bool:
         """Return whether an exception of the function fails the task, instead of leading to another run."""
@@ -274,7 +284,7 @@ RUN_PATH = Path[RunContext](
 )
 
 
-def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
+def wrap_task_run(task: BoundTask) -> None:
     """Wrap `task.run` in the run path, unless it already is.
 
     Celery's `autoretry_for` wraps the result. Eager runs retry eagerly, and direct calls only run the function.
@@ -285,71 +295,77 @@ def wrap_task_run(task: BoundTask) -> None:  # noqa: PLR0915
     let_autoretry_see_errors(task)
 
     @wraps(function)
-    def run_with_policy(*args: object, **kwargs: object) -> object:  # noqa: PLR0912, PLR0915
-        policy = task.policy or NO_POLICY
+    def run_with_policy(*args: object, **kwargs: object) -> object:
         request = task.request
         runtime = None if request.called_directly else find_runtime(task.app)
         flow = None if runtime is None else runtime.gate
-        run = RunContext(task, request, policy, runtime, flow, args, kwargs)
-        # A worker's `Request` has the same object, which identifies this delivery.
-        key = id(request.delivery_info)
+        run = RunContext(task, request, task.policy or NO_POLICY, runtime, flow, args, kwargs)
         try:
-            try:
-                is_tracked = not (request.called_directly or request.is_eager) and RUNNING.begin(key)
-                commands = COMMANDS.begin() if is_tracked else None
-                try:
-                    for stage in RUN_PATH.stages_for(policy):
-                        stage(run)
-                    positional, named = run.batch or (run.args, run.kwargs)
-                    planned = _later_steps_of(run) if wire.has_caller(received_headers(request)) else None
-                    returned = function(*positional, **named)
-                    if type(returned) is CoroutineType:
-                        returned = complete_task_coroutine(task, function, returned)
-                    if planned is not None:
-                        returned = _report_to_caller(run, returned, planned)
-                except ExceptionGroup as group:
-                    if (deferral := deferral_in(group)) is None:
-                        raise
-                    raise deferral from None
-                except SystemExit as ending:
-                    if not _is_own_exit(run, ending):
-                        raise
-                    raise _exit_error(task, ending) from ending
-                finally:
-                    is_interrupted = is_tracked and RUNNING.end(key)
-                    if run.steps is not None:
-                        continue_stream(run)
-                    run.has_ended = True
-                    if is_tracked:
-                        DESCRIPTORS.spend_if_needed(task.name)
-                    COMMANDS.finish(commands, is_killed=not isinstance(sys.exception(), _OWN_ENDINGS))
-                    if is_interrupted:
-                        _discard_outcome()
-            except BaseException as error:
-                if run.held is not None:
-                    run.held.__exit__(type(error), error, error.__traceback__)
-                raise
-            if run.held is not None:
-                run.held.close()
+            with run:  # Leaving it releases what the stages hold, such as permits.
+                returned = _run_stages_and_function(run, function)
         except (Exception, SystemExit) as error:
             _conclude(run, error)
             raise
         finally:
             if run.offered is not None:
                 CURRENT_RUN.reset(run.offered)
-        if flow is not None and flow.steering.outcomes_are_tracked:
-            _record_success(run, flow)
-        if request.chain:
-            request.celeriac_next_step = request.chain[-1]
-        if request.callbacks:
-            traced = _traced_request(run)
-            traced.callbacks = with_stable_ids(traced.callbacks, traced, "callback")
+        _prepare_successors(run)
         return returned
 
     setattr(run_with_policy, _WRAPPED_MARKER, True)
     task.run = run_with_policy
     vars(task)["apply"] = partial(apply_with_retries, task)
     task.on_replace = continuing(marking_replacement(task))
+
+
+def _run_stages_and_function(run: RunContext, function: Callable[..., object]) -> object:
+    """Run the stages and the function. Meanwhile, the worker can interrupt the task and stop its subprocesses."""
+    # A worker's `Request` has the same object, which identifies this delivery.
+    delivery = id(run.request.delivery_info)
+    is_tracked = run.is_in_worker and RUNNING.begin(delivery)
+    commands = COMMANDS.begin() if is_tracked else None
+    try:
+        for stage in RUN_PATH.stages_for(run.policy):
+            stage(run)
+        args, kwargs = run.batch or (run.args, run.kwargs)
+        is_child = wire.has_caller(received_headers(run.request))
+        planned = _later_steps_of(run) if is_child else []
+        returned = function(*args, **kwargs)
+        if type(returned) is CoroutineType:
+            returned = complete_task_coroutine(run.task, function, returned)
+        if is_child:
+            returned = _report_to_caller(run, returned, planned)
+    except ExceptionGroup as group:
+        if (deferral := deferral_in(group)) is None:
+            raise
+        raise deferral from None
+    except SystemExit as ending:
+        if not _is_own_exit(run, ending):
+            raise
+        raise _exit_error(run.task, ending) from ending
+    finally:
+        is_interrupted = is_tracked and RUNNING.end(delivery)
+        if run.steps is not None:
+            continue_stream(run)
+        run.has_ended = True
+        if is_tracked:
+            DESCRIPTORS.spend_if_needed(run.task.name)
+        COMMANDS.finish(commands, is_killed=not isinstance(sys.exception(), _OWN_ENDINGS))
+        if is_interrupted:
+            _discard_outcome()
+    return returned
+
+
+def _prepare_successors(run: RunContext) -> None:
+    """Record what the dependents, the next step and the callbacks of a successful task need."""
+    request = run.request
+    if run.flow is not None and run.flow.steering.outcomes_are_tracked:
+        _record_success(run, run.flow)
+    if request.chain:
+        request.celeriac_next_step = request.chain[-1]
+    if request.callbacks:
+        traced = _traced_request(run)
+        traced.callbacks = with_stable_ids(traced.callbacks, traced, "callback")
 
 
 def _traced_request(run: RunContext) -> Any:
