@@ -343,8 +343,9 @@ def edit_dead_letter(
         else:
             before = letters.show(full_id).call
             edited = letters.edit(full_id, change)
-            for note in describe_replaced_strings(before, change) if before is not None else ():
-                echo(f"note: {note}", err=True)
+            if before is not None:
+                for note in describe_replaced_strings(before, change):
+                    echo(f"note: {note}", err=True)
         warning = None if edited is None else letters.predict_failure(edited)
     if edited is None:
         echo("Nothing was changed.")

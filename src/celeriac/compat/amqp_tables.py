@@ -93,10 +93,8 @@ def _copy_flat_container(value: list[Any] | dict[str, Any]) -> list[Any] | dict[
 
     Raise `UnsupportedTableValue` if it contains another list or dict.
     """
-    if any(
-        isinstance(field_value, list | dict)
-        for field_value in (value.values() if isinstance(value, dict) else value)
-    ):
+    members = value.values() if isinstance(value, dict) else value
+    if any(isinstance(member, list | dict) for member in members):
         raise UnsupportedTableValue
     return value.copy()
 

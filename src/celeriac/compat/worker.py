@@ -151,8 +151,10 @@ class ThreadSafeEventDispatcher(EventDispatcher):
     def flush(self, errors: bool = True, groups: bool = True) -> None:
         """Send the buffered events."""
         super().flush(errors=errors, groups=False)
+        if not groups:
+            return
         with self.mutex:
-            for group, events in list(self._group_buffer.items()) if groups else ():
+            for group, events in list(self._group_buffer.items()):
                 if batch := events[:]:
                     self._publish(batch, self.producer, f"{group}.multi")
                     del events[: len(batch)]

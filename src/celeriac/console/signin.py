@@ -98,10 +98,10 @@ class OidcSignIn:
         except Exception as error:  # as in _redirect_to_provider
             return self._provider_unavailable_response(request, error)
         claimed = claims.get("groups")
+        if not isinstance(claimed, list):
+            claimed = [claimed]
         groups = [
-            group
-            for group in (claimed if isinstance(claimed, list) else [claimed])
-            if isinstance(group, str) and f"group:{group}" in self._oidc.allow
+            group for group in claimed if isinstance(group, str) and f"group:{group}" in self._oidc.allow
         ]
         if authorize_oidc_user(self._console, name, groups) is None:
             denied = ConsoleError(

@@ -70,7 +70,9 @@ def _indent(text: str, depth: int) -> str:
 def _split(text: str) -> list[str]:
     """Return the items of a complete list, tuple or dict, and no items for any other text."""
     items, start, depth = [], 1, 0
-    for token in _STRUCTURE.finditer(text) if text.startswith(("(", "[", "{")) else ():
+    if not text.startswith(("(", "[", "{")):
+        return []
+    for token in _STRUCTURE.finditer(text):
         depth += (token[0] in "([{") - (token[0] in ")]}")
         if depth == 0 or (depth == 1 and token[0] == ","):
             items.append(text[start : token.start()].strip())

@@ -80,7 +80,8 @@ def _task_ids_of_placeholders(value: Any) -> Iterator[str]:
     if _is_placeholder(value):
         yield value[_PLACEHOLDER_KEY]
     elif isinstance(value, dict | list):
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             yield from _task_ids_of_placeholders(item)
 
 
@@ -89,7 +90,8 @@ def _find_placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
     if value == missing_result_placeholder(task_id):
         yield ""
     elif isinstance(value, dict | list):
-        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        for name, item in items:
             yield from (f"{name}.{path}".rstrip(".") for path in _find_placeholder_paths(item, task_id))
 
 

@@ -110,8 +110,10 @@ def _describe_native_threads() -> str | None:
 
 def _native_threads() -> list[str]:
     """Return the names of the threads that Python has not started. Only Linux lists them."""
+    if not _THREADS.is_dir():
+        return []
     names = {}
-    for thread in _THREADS.iterdir() if _THREADS.is_dir() else ():
+    for thread in _THREADS.iterdir():
         with suppress(OSError):
             name = (thread / "comm").read_text(errors="replace").strip()
             if not name.startswith(_IGNORED_THREADS):

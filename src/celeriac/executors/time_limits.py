@@ -89,9 +89,10 @@ def _tasks_and_scheduled_limits(
             limits += [options.get(key) for key in TIME_LIMITS]
     # A router function can choose the queue by a call's arguments.
     routes = app.conf.task_routes
+    if not isinstance(routes, list | tuple):
+        routes = [routes]
     has_router_function = any(
-        not (route is None or isinstance(route, Mapping | list | tuple))
-        for route in (routes if isinstance(routes, list | tuple) else [routes])
+        not (route is None or isinstance(route, Mapping | list | tuple)) for route in routes
     )
     tasks = [
         task

@@ -128,7 +128,9 @@ def _following_signatures(canvas: Mapping[str, Any]) -> list[Any]:
 
 
 def _task_ids(signatures: Any) -> Iterator[str]:
-    for signature in [signatures] if isinstance(signatures, Mapping) else signatures or ():
+    if isinstance(signatures, Mapping):
+        signatures = [signatures]
+    for signature in signatures or ():
         if signature.get("subtask_type") in ("chain", "group", "chord"):
             for part in ("tasks", "header", "body"):
                 yield from _task_ids(signature["kwargs"].get(part))

@@ -257,14 +257,13 @@ def check_nesting_depth(body: object, payload: Any) -> None:
         if depth > _MAX_NESTING:
             raise MalformedTask(f"the body nests more than {_MAX_NESTING} levels")
         # A pickle can refer to one container many times, which would multiply the size of each level.
-        level = [
-            *{
-                id(inner): inner
-                for value in level
-                for inner in (value.values() if isinstance(value, dict) else value)
-                if isinstance(inner, _CONTAINERS)
-            }.values()
-        ]
+        next_level = {}
+        for value in level:
+            members = value.values() if isinstance(value, dict) else value
+            for member in members:
+                if isinstance(member, _CONTAINERS):
+                    next_level[id(member)] = member
+        level = list(next_level.values())
 
 
 def _has_too_few_brackets_to_nest_deeply(body: Any) -> bool:

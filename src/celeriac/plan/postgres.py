@@ -123,8 +123,10 @@ def is_same_schema(first: str, second: str) -> bool:
 
 def _parse_query(query: str) -> list[tuple[str, str]]:
     """Parse parameters as libpq does: a plus sign is not a space, and `ssl=true` means `sslmode=require`."""
+    if not query:
+        return []
     parameters = []
-    for parameter in query.removesuffix("&").split("&") if query else ():
+    for parameter in query.removesuffix("&").split("&"):
         name, equals, value = map(unquote, parameter.partition("="))
         if not equals:
             raise ValueError("a query parameter without a value")

@@ -52,7 +52,10 @@ def time_limit_from_setting(seconds: Any) -> timedelta | None:
 def _iter_celery_time_limits(settings: dict[str, Any]) -> Iterator[Any]:
     yield from (settings.get(f"task_{limit}") for limit in _LIMITS)
     annotations = settings.get("task_annotations")
-    for by_task in annotations if isinstance(annotations, list | tuple) else [annotations]:
-        for attributes in by_task.values() if isinstance(by_task, dict) else ():
+    listed = annotations if isinstance(annotations, list | tuple) else [annotations]
+    for by_task in listed:
+        if not isinstance(by_task, dict):
+            continue
+        for attributes in by_task.values():
             if isinstance(attributes, dict):
                 yield from (attributes.get(limit) for limit in _LIMITS)

@@ -245,7 +245,9 @@ def add_attempts_to_stats(
     tallies: defaultdict[tuple[int, int, str, str], AttemptTotals] = defaultdict(AttemptTotals)
     for (at, task, queue), tally in fresh.items():
         for period in STORED_PERIODS:
-            for name in (task, _ALL_TASKS) if at >= period.interval_start_times(now)[0] else ():
+            if at < period.interval_start_times(now)[0]:
+                continue
+            for name in (task, _ALL_TASKS):
                 tallies[period.interval_s, at - at % period.interval_s, name, queue].merge(tally)
     for interval_s, at in {key[:2] for key in tallies}:
         tasks = {key[2] for key in tallies if key[:2] == (interval_s, at)}

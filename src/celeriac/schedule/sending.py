@@ -86,8 +86,9 @@ class SchedulePublisher(SharedPublisher):
                 # Idempotency keys prevent duplicates of any messages that the broker did store.
                 pass
             else:
-                for task in tasks if self._failed_at else ():
-                    self._failed_at.pop(task.declared.name, None)
+                if self._failed_at:
+                    for task in tasks:
+                        self._failed_at.pop(task.declared.name, None)
                 return errors
         unsent = {index: task for index, task in enumerate(tasks) if errors[index] is None}
         failures = self._send_each(unsent, give_up_at, may_go_on)

@@ -159,7 +159,9 @@ class ResultListener:
         descriptors = [waker] if socket is None else [waker, socket]
         if waker in wait_until_readable(descriptors, 0 if self._subscriber.has_backlog else timeout_s):
             self.waker.clear()
-        for key, data, stored in () if socket is None else self._subscriber.receive(limit=1000):
+        if socket is None:
+            return
+        for key, data, stored in self._subscriber.receive(limit=1000):
             # Whatever precedes a key's last confirmation belongs to an earlier subscription, and may be outdated.
             if data is None:
                 self._unconfirmed[key] -= 1

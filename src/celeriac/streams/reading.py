@@ -236,11 +236,12 @@ def _find_withdrawn(entries: _Entries) -> dict[int, int]:
     for position, entry in entries:
         if entry.number == 1 and not entry.continues:
             serials.clear()
-        for at, serial in list(serials.items()) if entry.withdrawn else ():
-            index = bisect(entry.withdrawn, serial, key=lambda pair: pair[0])
-            if index and serial <= entry.withdrawn[index - 1][1]:
-                withdrawn[at] = position
-                del serials[at]
+        if entry.withdrawn:
+            for at, serial in list(serials.items()):
+                index = bisect(entry.withdrawn, serial, key=lambda pair: pair[0])
+                if index and serial <= entry.withdrawn[index - 1][1]:
+                    withdrawn[at] = position
+                    del serials[at]
         if entry.ending is None:
             serials[position] = entry.serial or 0
     return withdrawn

@@ -13,10 +13,11 @@ def lazy_exports(package: str, *modules: str) -> Callable[[str], Any]:
 
     def get_attribute(name: str) -> Any:
         namespace = vars(sys.modules[package])
-        for path in modules if name in namespace["__all__"] else ():
-            module = import_module(path, package)
-            if hasattr(module, name):
-                return namespace.setdefault(name, getattr(module, name))
+        if name in namespace["__all__"]:
+            for path in modules:
+                module = import_module(path, package)
+                if hasattr(module, name):
+                    return namespace.setdefault(name, getattr(module, name))
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return get_attribute

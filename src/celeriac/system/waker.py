@@ -77,7 +77,9 @@ class EventLoopWaker:
         return bytes(buffer[:count])
 
     def close(self) -> None:
-        for end in self._sockets or ():
-            end.close()
-        for descriptor in () if self._sockets else (self._reading, self._writing):
-            os.close(descriptor)
+        if self._sockets:
+            for end in self._sockets:
+                end.close()
+        else:
+            os.close(self._reading)
+            os.close(self._writing)

@@ -181,8 +181,10 @@ def report_children(holders: Sequence[Holder], outcome: Outcome) -> None:
     Raises:
         CoordinationError: If the coordination store is unavailable.
     """
+    if type(outcome) not in _CHILD_STATES:
+        return
     ends = []
-    for holder in holders if type(outcome) in _CHILD_STATES else ():
+    for holder in holders:
         child = TaskMessage(headers=holder.message.headers)
         is_taken_over = outcome == Merged(child.id)
         # An untrusted message can name any task.

@@ -163,5 +163,7 @@ def _validator_digests(schema: object) -> Iterator[str]:
                 source = function.__qualname__
             yield hashlib.sha256(source.encode()).hexdigest()[:8]
         schema = [value for key, value in schema.items() if key != "serialization"]
-    for part in schema if isinstance(schema, list | tuple) else ():
+    if not isinstance(schema, list | tuple):
+        return
+    for part in schema:
         yield from _validator_digests(part)

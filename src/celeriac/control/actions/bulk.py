@@ -96,8 +96,9 @@ def make_task_cancellation_job(plan: Plan, load: Callable[[], Celery], select: T
                     progress.record_failure(
                         f"Task {task_id} was revoked, but has not been confirmed as stopped."
                     )
-                for gap in () if cancelled.is_complete else cancelled.unseen:
-                    progress.record_failure(gap)
+                if not cancelled.is_complete:
+                    for gap in cancelled.unseen:
+                        progress.record_failure(gap)
 
     return cancel_in_batches
 

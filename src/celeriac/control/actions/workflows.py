@@ -99,8 +99,10 @@ def cancel_workflow(
             select = bulk.selection(sorted(ids - handled))
             bulk.make_task_cancellation_job(plan, lambda: app, select)(progress)
             handled, revoked = handled | ids, revoked | unsent
-        for gap in [*gaps, _CUT] if members.is_cut else gaps:
+        for gap in gaps:
             progress.record_failure(gap)
+        if members.is_cut:
+            progress.record_failure(_CUT)
 
 
 def _unrecorded(runs: Sequence[RunRecord]) -> set[str]:

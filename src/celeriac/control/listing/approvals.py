@@ -52,7 +52,8 @@ def read_approvals(plan: Plan, tasks: Sequence[PendingTask]) -> list[Approval]:
 def describe_approval(task: PendingTask, progress: Progress | None) -> Approval:
     """Describe a task that is blocked by an event. The message of a `receive` does not have the times of its wait."""
     event = task.blocked_by or "", task.key
-    waits = (step for step in (progress.steps if progress else ()) if step.finished_at is None)
+    steps = progress.steps if progress else ()
+    waits = (step for step in steps if step.finished_at is None)
     step = next((step for step in waits if step.event and split_event(step.event) == event), None)
     return Approval(
         id=task.id,

@@ -402,7 +402,9 @@ class _Inquiry:
             if row.queue in self._pool_queues and row.activity.run_s:
                 (after if row.at >= self._since else before)[row.task] += row.activity.run_s
         before_s, after_s = sum(before.values()), sum(after.values())
-        for task, run_s in after.items() if before_s and after_s >= _LEAD_S / 3 else ():
+        if not before_s or after_s < _LEAD_S / 3:
+            return
+        for task, run_s in after.items():
             share, usual = run_s / after_s, before[task] / before_s
             if share - usual >= 0.3:
                 yield _Clue(

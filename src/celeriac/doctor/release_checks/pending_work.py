@@ -319,9 +319,9 @@ class _ReleaseCheck:
         found: dict[str, Incompatibility] = {}
         for release in self._releases:
             is_current = release.replaced_at is None
-            for change in (
-                self._differences(release, reported) if is_current or self._has_unread_backlog else ()
-            ):
+            if not (is_current or self._has_unread_backlog):
+                continue
+            for change in self._differences(release, reported):
                 if (change.reach == "older" and not unread) or change.reason in found:
                     continue
                 hint = (
@@ -381,9 +381,10 @@ class _ReleaseCheck:
             queue for queue in former - {*states, *self._ignored_queues} if self._is_gone(queue)
         )
         try:
-            for state in broker.admin.queues(unlisted) if unlisted else ():
-                if state.name in unlisted and (count := state.ready + (state.delayed or 0)):
-                    self._add("queue", state.name, "", "pending task", "in the broker", count)
+            if unlisted:
+                for state in broker.admin.queues(unlisted):
+                    if state.name in unlisted and (count := state.ready + (state.delayed or 0)):
+                        self._add("queue", state.name, "", "pending task", "in the broker", count)
         except CeleriacError as error:
             self._unavailable[broker.name] = first_line_of_error(error)
 

@@ -142,9 +142,11 @@ def _trait_of_retries(snapshot: SystemSnapshot, explained: ExplainedChange) -> T
 
 def _connected_workers(snapshot: SystemSnapshot, change: Change) -> dict[str, bool]:
     """Return the silent workers that are still connected, and whether each is holding a task."""
+    if not change.silent_workers:
+        return {}
     workers: dict[str, bool] = {}
     with suppress(ReadingUnavailable):
-        for each in snapshot.live_consumers() if change.silent_workers else ():
+        for each in snapshot.live_consumers():
             if each.name in change.silent_workers:
                 workers[each.name] = bool(workers.get(each.name) or each.running or each.unacked)
     return workers

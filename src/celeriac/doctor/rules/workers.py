@@ -341,7 +341,9 @@ def check_crashing_processes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     It is waiting for another restart, or `up` has stopped restarting it.
     """
     up = snapshot.up.result()
-    for process in up.processes if up else ():
+    if not up:
+        return
+    for process in up.processes:
         if process.state == "failed":
             message = "it cannot start, and will not be restarted"
         elif process.state in ("waiting", "stopped") and process.restarts:

@@ -191,8 +191,9 @@ class LimitedRun:
     def request(self, charges: list[Charge]) -> NotNow | None:
         """Make all of a call's charges, or make none and return how long it must wait."""
         with self._lock:
-            for estimate in self.charges if self.charged_at is None else ():
-                estimate.cancel(timedelta())
+            if self.charged_at is None:
+                for estimate in self.charges:
+                    estimate.cancel(timedelta())
             try:
                 refusal = self._find_pause() or self._charge_all(charges)
             except CoordinationError as error:
@@ -241,7 +242,8 @@ def correct_cost(**costs: float) -> None:
     run.charged_at = time.monotonic()
     own = OWN_CALL.get()
     try:
-        for charge in own[1] if own and own[0] is run else run.charges:
+        charges = own[1] if own and own[0] is run else run.charges
+        for charge in charges:
             charge.correct(actual)
     except CoordinationError as error:
         emit("flow", "rate.unstored", task=run.task, change="corrected cost", error=error.message)

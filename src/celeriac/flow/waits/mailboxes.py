@@ -120,7 +120,9 @@ class Mailboxes:
                 zip(mailbox.reports, keys, store.load_documents(keys) if keys else [], strict=True)
             )
             chosen = next((report for report, _, found in receipts if found and found.value == name), None)
-            for report, receipt, found in receipts if chosen is None else ():
+            for report, receipt, found in receipts:
+                if chosen is not None:
+                    break
                 is_new = found is None and not (report.is_taken and report.at < receiver.since)
                 if (
                     is_new
@@ -128,7 +130,6 @@ class Mailboxes:
                     != ABSENT
                 ):
                     chosen = report
-                    break
             if chosen is not None:
                 self._mark_taken(key, chosen.id)
                 return chosen

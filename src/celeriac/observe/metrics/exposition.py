@@ -232,7 +232,8 @@ class LiveMetricSources:
         messages: Rows = {}
         oldest: Rows = {}
         consumers: Rows = {}
-        for queue in broker.queues if broker else ():
+        queues = broker.queues if broker else ()
+        for queue in queues:
             for state in ("ready", "delayed", "unacked"):
                 count = getattr(queue, state)
                 if count is not None:

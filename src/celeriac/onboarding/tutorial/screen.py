@@ -139,7 +139,8 @@ class TutorialScreen:
         table.add_column("", no_wrap=True, width=bar_width)
         # RabbitMQ reports reserved messages only through its management API.
         has_taken = any(count.unacked is not None for count in counts)
-        for heading in ("waiting", "taken", "workers") if has_taken else ("waiting", "workers"):
+        headings = ("waiting", "taken", "workers") if has_taken else ("waiting", "workers")
+        for heading in headings:
             table.add_column(heading, justify="right", no_wrap=True)
         for count in counts:
             filled = 0 if not longest or not count.ready else max(1, round(bar_width * count.ready / longest))

@@ -65,8 +65,10 @@ def _check_metrics_tracing_and_log_files(plan: Plan, report: ProblemReport) -> N
             f'the tracing endpoint "{truncate_text(endpoint)}" is not an HTTP URL.',
             fix='write the URL of a collector that takes OTLP over HTTP, like "http://127.0.0.1:4318"',
         )
+    if plan.logs is None:
+        return
     paths: dict[str, str] = {}
-    for name, file in plan.logs.files.items() if plan.logs is not None else ():
+    for name, file in plan.logs.files.items():
         other = paths.setdefault(file.path, name)
         if other != name:
             report.add(

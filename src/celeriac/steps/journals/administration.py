@@ -290,7 +290,8 @@ def awaited_children(flow: FlowControl, task_ids: Sequence[str]) -> dict[str, li
         task_id: [
             child
             for slot in slots
-            for children in (slot.head.awaited_children() if slot.head else ())
+            if slot.head
+            for children in slot.head.awaited_children()
             for child in children.ids()
         ]
         for task_id, slots in zip(task_ids, JournalStore(flow.context).slots_of_each(task_ids), strict=True)

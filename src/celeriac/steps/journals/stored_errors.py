@@ -88,9 +88,8 @@ def _describe(codec: ValueCodec, error: BaseException, *enclosing: BaseException
                 else ["error", _describe(codec, value, error, *enclosing)]
             )
         if isinstance(value, list | dict) and value:
-            members = [
-                describe_errors(item) for item in (value.values() if isinstance(value, dict) else value)
-            ]
+            items = value.values() if isinstance(value, dict) else value
+            members = [describe_errors(item) for item in items]
             keys = list(map(str, value)) if isinstance(value, dict) else None
             return ["members", members, keys] if all(members) else None
         return None

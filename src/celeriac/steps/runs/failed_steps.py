@@ -159,7 +159,9 @@ class FailureLedger:
     def reset(self, steps: Collection[str]) -> None:
         """Forget the attempts and the pending failures of the steps inside one that has failed, or of an item."""
         with self._lock:
-            for step in steps if self._attempts else ():
+            if not self._attempts:
+                return
+            for step in steps:
                 names = [f"{step}\t{attempt + 1}" for attempt in range(self._attempts.pop(step, 0))]
                 self._journal.forget([name for name in names if self._pending.pop(name, None)])
 

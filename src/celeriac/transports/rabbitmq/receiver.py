@@ -103,9 +103,10 @@ class RabbitMQReceiver(Receiver):
         channel = consumer.channel
         try:
             if channel.owner.is_connected():
-                for queue in consumer.queues if channel.awaits_redeliveries else ():
-                    with suppress(ChannelError):  # A temporary queue has ended with the connection.
-                        self._ack_redeliveries(channel, queue)
+                if channel.awaits_redeliveries:
+                    for queue in consumer.queues:
+                        with suppress(ChannelError):  # A temporary queue has ended with the connection.
+                            self._ack_redeliveries(channel, queue)
                 channel.confirm_acks()
         except (*channel.owner.connection_errors, ChannelError) as error:
             emit("broker", "broker.trouble", error=error)

@@ -185,7 +185,9 @@ class RedisAdmin:
         for stored in self._iter_stored_messages([task_id.encode()], queue):
             if found := self._locate(stored, task_id):
                 return found
-        for name, raw in self._kombu_key_reader.iter_unacked_messages(task_id) if queue is None else ():
+        if queue is not None:
+            return None
+        for name, raw in self._kombu_key_reader.iter_unacked_messages(task_id):
             if found := self._locate(_StoredMessage(name, raw, "fetched"), task_id):
                 return found
         return None
@@ -223,9 +225,9 @@ class RedisAdmin:
             for member, due_ms in pager.entries("ZSCAN", keys.delayed_set_key(name)):
                 yield _StoredMessage(name, member[1:], "delayed", float(due_ms))
             for priority, length in self._ready_lengths(name).items():
-                for raw, ahead in (
-                    pager.entries("LRANGE", keys.ready_list_key(name, priority)) if length else ()
-                ):
+                if not length:
+                    continue
+                for raw, ahead in pager.entries("LRANGE", keys.ready_list_key(name, priority)):
                     yield _StoredMessage(name, raw, "ready", ahead, priority)
             yield from held(name)
 
