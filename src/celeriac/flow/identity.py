@@ -181,14 +181,8 @@ def deduplication_key(
     All calls of a debounced task without a key are duplicates. A key that is only a guess is not enough.
     """
     policy = getattr(task, "policy", None) or Policy()
-    if policy.key:
-        sources = distinguishing_arguments(task, policy.key, args, kwargs, policy.key_position)
-        if sources and key == key_from_task_arguments(task, args, kwargs):
-            _warn_of_hidden_key(task.name, policy.key)
-            hidden = possible_sources(task, policy.key, args, kwargs, policy.key_position)
-            if hidden and not key:
-                key = digest_of_arguments(hidden)  # As in 0.5, so that the calls of both releases merge.
-            return digest_of_arguments([key, sources])
+    if policy.key and (digest := _digest_if_key_is_in_doubt(task, policy, args, kwargs, key)):
+        return digest
     if key or policy.key is not None or policy.debounce is not None:
         return key
     arguments: object
@@ -200,6 +194,26 @@ def deduplication_key(
         bound.apply_defaults()
         arguments = bound.arguments
     return short_sha256_digest(_canonical_json(arguments, keeps_types=bool(policy.pickle)))
+
+
+def _digest_if_key_is_in_doubt(
+    task: BoundTask, policy: Policy, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, key: str
+) -> str | None:
+    """Return a digest of all that a call's key could be, or None if it is certain or the sender has chosen it."""
+    assert policy.key is not None
+    sources = distinguishing_arguments(task, policy.key, args, kwargs, policy.key_position)
+    if not sources:
+        return None
+    own_key = key_from_task_arguments(task, args, kwargs)
+    hidden = possible_sources(task, policy.key, args, kwargs, policy.key_position)
+    # Release 0.5 gives a call with a hidden key this one, and the calls of both releases must merge.
+    former_key = own_key
+    if hidden and not own_key:
+        former_key = digest_of_arguments(hidden)
+    if key not in (own_key, former_key):
+        return None
+    _warn_of_hidden_key(task.name, policy.key)
+    return digest_of_arguments([former_key, sources])
 
 
 def digest_of_arguments(arguments: object) -> str:

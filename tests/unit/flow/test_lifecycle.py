@@ -538,6 +538,20 @@ def test_a_repeated_move_releases_tasks_whose_wait_ended_in_the_old_store(make_p
     assert sorted(new.work()) == ["published", "shipped"]
 
 
+def test_a_move_keeps_outcomes_that_nothing_awaits_and_keeps_recording_them(make_pair) -> None:
+    old, new = make_pair()
+    earlier = old.b.apply_async(("dependent",), after=[old.a.delay("predecessor")])
+    old.work(earlier.ready)
+    old.flow.steering.refresh()
+    first = old.a.apply_async(("first",), ignore_result=True)
+    old.work()
+    move(old, new)
+    new.flow.steering.refresh()
+    assert new.flow.steering.outcomes_are_tracked
+    dependent = new.b.apply_async(("second",), after=[first])
+    assert new.work(dependent.ready) == ["second"]
+
+
 def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:
     old, new = make_pair(REPLACE)
     first = old.a.apply_async(("outdated",), countdown=3600)

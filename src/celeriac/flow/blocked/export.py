@@ -62,6 +62,7 @@ def export_blocked_tasks(source: FlowContext, app: Celery) -> Iterator[Mapping[s
         return
     copy_pauses(source, target.context)
     copy_overrides(source, target.context)
+    target.dependencies.copy_outcome_tracking(source)
     permits = source.permits
     prefix = source.names.prefix
     limits_in_use = _copy_permit_reservations(source, target.context)

@@ -441,6 +441,12 @@ class TaskDependencyTracker:
     def _store_final_task_state(self, task_id: str, state: str) -> None:
         self.overwrite_documents([task_outcome_document_key(task_id)], state.encode())
 
+    def copy_outcome_tracking(self, source: FlowContext) -> None:
+        """Keep recording outcomes in this store, if the plan has used `after=` in the one that it is leaving."""
+        found = source.store.load_document(source.names.document_key("after"))
+        if found is not None and found.value == b"after":
+            self._enable_outcome_tracking(tracks_outcomes=True)
+
     def _enable_outcome_tracking(self, *, tracks_outcomes: bool) -> None:
         """Record in the store that this plan uses dependencies. Workers of other plans do not track outcomes."""
         store = self._context.store
