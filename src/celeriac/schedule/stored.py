@@ -146,9 +146,7 @@ class StoredSchedules:
 
     def record_deletion(self, name: str, at: float) -> None:
         """Record that the application has deleted a schedule, which may still be in a former store."""
-        key = self._deletion_key(name)
-        _, version = self._store.load_document(key) or (b"", ABSENT)
-        self._store.compare_and_swap(key, version, msgspec.json.encode([name, at]), _KEEP_DELETIONS)
+        self._write_deletion(self._deletion_key(name), at)
 
     def move_to(self, target: StoredSchedules) -> list[str]:
         """Move all schedules to another store, and return their names. After an interruption, call it again.
@@ -180,14 +178,17 @@ class StoredSchedules:
 
     def _move_deletions(self, target: StoredSchedules) -> None:
         keys = self._store.document_keys(self._deletion_prefix)
+        if not keys:
+            return
         for start in range(0, len(keys), DISPATCH_BATCH_SIZE):
             batch = keys[start : start + DISPATCH_BATCH_SIZE]
-            deletions = self._read_deletions(batch)
             known = target._read_deletions(batch)
-            for name, at in deletions.items():
-                if at > known.get(name, 0.0):
-                    target.record_deletion(name, at)
-            target._apply_deletions(list(deletions))
+            for key, at in self._read_deletions(batch).items():
+                if at > known.get(key, 0.0):
+                    target._write_deletion(key, at)
+        names = target.names()
+        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
+            target._apply_deletions(names[start : start + DISPATCH_BATCH_SIZE])
 
     def _apply_deletions(self, names: Sequence[str]) -> None:
         for _ in range(_MAX_WRITE_ATTEMPTS):
@@ -198,24 +199,30 @@ class StoredSchedules:
 
     def _select_deleted(self, pages: Sequence[LedgerEntry]) -> list[LedgerEntry]:
         """Return the entries that were set before a deletion that this store has recorded."""
-        deletions = self._read_deletions([self._deletion_key(page.name) for page in pages])
+        keys = [self._deletion_key(page.name) for page in pages]
+        deletions = self._read_deletions(keys)
         return [
             page
-            for page in pages
-            if page.entry.definition and page.entry.definition.set_at < deletions.get(page.name, 0.0)
+            for page, key in zip(pages, keys, strict=True)
+            if page.entry.definition and page.entry.definition.set_at < deletions.get(key, 0.0)
         ]
 
     def _read_deletions(self, keys: Sequence[str]) -> dict[str, float]:
-        """Return the time of each recorded deletion, by the schedule's name."""
+        """Return the time of each recorded deletion."""
         if not keys:
             return {}
-        deletions = []
-        for key, found in zip(keys, self._store.load_documents(keys), strict=True):
-            if found and (deletion := decode_unless_damaged(key, found.value, tuple[str, float])):
-                deletions.append(deletion)
-        return dict(deletions)
+        return {
+            key: decode_unless_damaged(key, found.value, float) or 0.0
+            for key, found in zip(keys, self._store.load_documents(keys), strict=True)
+            if found is not None
+        }
+
+    def _write_deletion(self, key: str, at: float) -> None:
+        _, version = self._store.load_document(key) or (b"", ABSENT)
+        self._store.compare_and_swap(key, version, msgspec.json.encode(at), _KEEP_DELETIONS)
 
     def _deletion_key(self, name: str) -> str:
+        # The name can identify a customer, so it is not kept.
         return self._deletion_prefix + sha256(name.encode()).hexdigest()
 
     def _load_shards(self, numbers: Sequence[int]) -> dict[int, tuple[dict[str, int], int]]:
