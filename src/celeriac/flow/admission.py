@@ -5,7 +5,7 @@ only has to release its claims and reservations. A broker that shares the store'
 see `direct`.
 
 If the store is unavailable, messages go to the broker, and the worker applies their limits. But later calls could then
-overtake a new `ordered` call, so that one is accepted only with its place in line: see `Publication.place`.
+overtake a new `ordered` call, so that one is accepted only with its place in line: see `Publication.request_places`.
 
 A reservation is provisional until its message is stored, so a sender that dies holds up a key only for a while.
 The sender confirms it before the call returns, so a call that has returned keeps its turn.
@@ -391,7 +391,7 @@ class FlowAdmission:
         if has_ordered_call:
             request = partial(self._run_for_place, reserve_in_store, send, len(messages))
             with self._cancelling_unanswered_reservations(messages, publication):
-                reply = publication.place(messages, request)
+                reply = publication.request_places(messages, request)
         else:
             was_skipping = self._runner.is_skipping
             try:
@@ -489,7 +489,7 @@ class FlowAdmission:
         copies = [message.copy() for message, _ in blocked]
         for copy in copies:
             copy.reserved = []
-        return publication.place(copies, request)
+        return publication.request_places(copies, request)
 
     def _park_or_publish(
         self,
@@ -589,7 +589,7 @@ class FlowAdmission:
                 messages = publication.handle_full_queue(_too_small_error(name, count, max_length), messages)
                 continue
             while (length := self._count_tasks(name, send)) + count > max_length:
-                if queue.when_full == "block" and send.has_time_for(_FULL_POLL_S):
+                if queue.when_full == "block" and send.has_time_for(0):
                     send.pause(_FULL_POLL_S)
                     continue
                 full = QueueFull(

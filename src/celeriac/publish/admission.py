@@ -176,7 +176,7 @@ class Publication:
             self.accept(messages)
         return is_spooled
 
-    def place(self, messages: Sequence[TaskMessage], request: Callable[[], T]) -> T | None:
+    def request_places(self, messages: Sequence[TaskMessage], request: Callable[[], T]) -> T | None:
         """Return the result of the `request` that gives ordered calls their places, or None if they were spooled.
 
         Raises:

@@ -101,7 +101,7 @@ class Continuation:
     def run(self, send: Send, try_until_deadline: Callable[[UnsentMessageHandler], None]) -> None:
         """Call `try_until_deadline` with this handler, each time with a new deadline, until it has succeeded."""
         backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
-        send.retry = True
+        send.may_retry = True
         token = ON_BLOCKED.set(self._start_waiting)
         try:
             with SLOT.pausing_time_limits():

@@ -259,7 +259,7 @@ class Publisher(ValidatingProducer):
 
         send = self.begun_send or Send(self.deadline_s)
         self.begun_send = None
-        send.retry = retry
+        send.may_retry = retry
         send.policy = retry_policy or {}
         if is_limited:
             self._send_limited(message, send, serializer, compression)
@@ -496,7 +496,7 @@ class Publisher(ValidatingProducer):
     def send_stored_messages(self, batch: Sequence[TaskMessage]) -> None:
         """Send messages from the spool or the outbox, without retrying. Plain ones stay one batch."""
         send = Send(self.deadline_s)
-        send.retry = False
+        send.may_retry = False
         send.is_stored = True
         send.keeps_turns = self._stores_once
         if is_admitted(batch):
@@ -611,7 +611,7 @@ class Publisher(ValidatingProducer):
                 # A queue that is still being created can reject messages too.
                 was_queue_missing |= refused.lacks_queue
                 may_wait = was_queue_missing or self._all_queues_block_when_full(waiting[0])
-                if may_wait and send.has_time_for(MIN_PAUSE_S):
+                if may_wait and send.has_time_for(0):
                     send.pause(MIN_PAUSE_S)
                     continue
                 if refused.lacks_queue:
@@ -689,7 +689,7 @@ class Publisher(ValidatingProducer):
         needed_s = delay_s
         if not isinstance(error, CoordinationError):
             needed_s += send.last_attempt_s
-        if not send.retry or self._should_stop_retrying(send, needed_s):
+        if not send.may_retry or self._should_stop_retrying(send, needed_s):
             return False
         send.pause(delay_s)
         return True

@@ -26,7 +26,7 @@ class Send:
 
     Attributes:
         left_s: The rest of the deadline.
-        retry: Whether a failed attempt may be repeated.
+        may_retry: Whether a failed attempt may be repeated.
         policy: Celery's retry policy.
         failures: The number of attempts that have failed.
         last_attempt_s: How long the last attempt waited for the broker.
@@ -37,7 +37,7 @@ class Send:
             stored messages omits those that the broker already has, and so would not renew their reservations.
     """
 
-    retry = True
+    may_retry = True
     policy: Mapping[str, Any] = {}
     failures = 0
     last_attempt_s = 0.0

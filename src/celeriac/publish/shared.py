@@ -142,7 +142,7 @@ class SharedPublisher:
                     interval_start=0, interval_step=0.2, interval_max=1, timeout=self._deadline_s
                 )
             send = Send(self._deadline_s)
-            send.retry = may_repeat
+            send.may_retry = may_repeat
             publisher.publish_batches_with_retries(split_into_batches(messages), send)
 
     def send_all(self, messages: Sequence[TaskMessage]) -> None:
