@@ -62,7 +62,8 @@ def select_cells(broker: str, executor: str, release: str | None = None) -> list
             continue
         if release is not None and column.name in table.NEW_COLUMNS:
             continue
-        cells += [Cell(way, column, table.expected_outcome(way.name, column.name, release)) for way in WAYS]
+        for way in WAYS:
+            cells.append(Cell(way, column, table.expected_outcome(way.name, column.name, release, broker)))
     wanted = os.environ.get("CELERIAC_TEST_CELLS", "")
     cells = [cell for cell in cells if re.search(wanted, cell.name)]
     if not cells:

@@ -14,12 +14,17 @@ from calls.columns import COLUMNS, Outcome
 
 
 class Cells(NamedTuple):
-    """Some rows and columns, whose cells have the same outcome for the same reason."""
+    """Some rows and columns, whose cells have the same outcome for the same reason.
+
+    Attributes:
+        broker: The only broker on which they have it, if it is not the same on all.
+    """
 
     ways: tuple[str, ...]
     columns: tuple[str, ...]
     outcome: Outcome
     reason: str
+    broker: str | None = None
 
     def pairs(self) -> Iterator[tuple[str, str]]:
         return product(self.ways, self.columns)
@@ -158,6 +163,13 @@ EXEMPTIONS = {
             Outcome.IGNORED,
             "Except on RabbitMQ, an occurrence is sent even if its queue is full. To keep runs from piling up, set "
             "the schedule's `overlap`.",
+        ),
+        Cells(
+            ("stock",),
+            ("max_length",),
+            Outcome.IGNORED,
+            "On Redis, the sender enforces the limit, and Celery's own Redis transport does not know it.",
+            broker="redis",
         ),
     ),
     "Replays": (
@@ -307,9 +319,9 @@ def exemptions() -> list[Cells]:
     return [cells for section in EXEMPTIONS.values() for cells in section]
 
 
-def expected_outcome(way: str, column: str, release: str | None = None) -> Outcome:
+def expected_outcome(way: str, column: str, release: str | None = None, broker: str = "sqlite") -> Outcome:
     """Return what a cell shows on an earlier release, or by default on the current source."""
     for cells in (*CHANGES.get(release, ()), *exemptions()):
-        if way in cells.ways and column in cells.columns:
+        if way in cells.ways and column in cells.columns and cells.broker in (None, broker):
             return cells.outcome
     return Outcome.APPLIES
