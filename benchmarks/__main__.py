@@ -12,13 +12,15 @@ from typing import Any
 
 import click
 
-from benchmarks import measures, ordinary, publish, report, tables
-from benchmarks import systems as tuned
+from benchmarks.defaults import ordinary
 from benchmarks.defaults import systems as defaults
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.workloads import ALL_WORKLOADS, WORKLOADS
 from benchmarks.latency import systems as latency
-from benchmarks.publish import IDLE_LOAD_PER_CORE
+from benchmarks.publishing import publish, report, tables
+from benchmarks.publishing.publish import IDLE_LOAD_PER_CORE
+from benchmarks.tuned import measures
+from benchmarks.tuned import systems as tuned
 
 # The timeout and polling interval for becoming idle. A load of 8 falls to 0.5 within three minutes.
 IDLE_TIMEOUT_S, POLL_INTERVAL_S = 300, 5

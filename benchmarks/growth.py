@@ -28,7 +28,7 @@ from redis import Redis
 from sqlalchemy import text
 
 from applications.console import relax_timeouts
-from benchmarks.console import fetch_page, fill_records, settled_cpu_s
+from benchmarks.features.console import fetch_page, fill_records, settled_cpu_s
 from celeriac.app import create_app
 from celeriac.cli.main import run
 from celeriac.console.menu import ENTRIES

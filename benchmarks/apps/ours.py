@@ -12,7 +12,7 @@ from celery import group
 
 import celeriac
 from benchmarks.apps import BULK, NAP_S, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 app = celeriac.create_app(os.environ["BENCH_PLAN"])
 app.conf.task_ignore_result = not stores()

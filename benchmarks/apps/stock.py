@@ -10,7 +10,7 @@ from typing import Any
 from celery import Celery, group
 
 from benchmarks.apps import BULK, NAP_S, redis_url, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 app = Celery("bench", broker=os.environ.get("BENCH_BROKER") or redis_url(0), backend=redis_url(1))
 app.conf.update(

@@ -12,7 +12,7 @@ from dramatiq.results import Results
 from dramatiq.results.backends import RedisBackend
 
 from benchmarks.apps import NAP_S, redis_url, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 broker = RedisBroker(url=redis_url(0))
 if stores():

@@ -8,7 +8,7 @@ from typing import Any
 from huey import RedisHuey
 
 from benchmarks.apps import redis_url, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 huey = RedisHuey("bench", url=redis_url(0), results=stores())
 

@@ -17,7 +17,7 @@ from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
 from benchmarks.apps import BULK
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 _loop = uvloop.new_event_loop()
 

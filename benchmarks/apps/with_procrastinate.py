@@ -10,7 +10,7 @@ from typing import Any
 import procrastinate
 
 from benchmarks.apps import BULK
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["BENCH_POSTGRES"]))
 

@@ -9,7 +9,7 @@ from typing import Any
 from saq import Queue
 
 from benchmarks.apps import NAP_S, redis_url, slots, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 queue = Queue.from_url(redis_url(0), name="bench")
 # A ttl of -1 discards the job's information when it finishes.

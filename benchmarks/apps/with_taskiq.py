@@ -9,7 +9,7 @@ from typing import Any
 from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
 
 from benchmarks.apps import NAP_S, redis_url, stores
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 broker = RedisStreamBroker(redis_url(0))
 if stores():

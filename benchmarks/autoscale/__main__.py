@@ -12,7 +12,7 @@ from benchmarks.autoscale.arrivals import DAYS
 from benchmarks.autoscale.drawing import draw_slots_and_backlog
 from benchmarks.autoscale.rules import create_scaling_rules
 from benchmarks.autoscale.simulation import SimulationResult, simulate
-from benchmarks.processes import ROOT
+from benchmarks.harness.processes import ROOT
 
 # The hours to plot for each workload. Plotting the full duration would hide the detail.
 _DRAWN_HOURS = {"steady": 0.5, "bursty": 2.0, "daily": 24.0, "patient": 4.0}

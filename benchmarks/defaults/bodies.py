@@ -9,7 +9,7 @@ import time
 from functools import cache
 from typing import Any
 
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 CHAIN_LENGTH = 3
 CHORD_SIZE = 20

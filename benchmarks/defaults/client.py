@@ -20,9 +20,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from benchmarks import ticks
 from benchmarks.defaults.workloads import ALL_WORKLOADS, Workload
-from benchmarks.processes import cpu_time_s, suspended
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import cpu_time_s, suspended
 
 WARM_UP_UNITS = 10
 # Some systems poll for results, so the sequential workload is limited by time as well as by count.

@@ -10,8 +10,8 @@ from typing import Literal, NamedTuple
 
 import psycopg
 
-from benchmarks.latency_proxy import adding_latency
-from benchmarks.processes import scratch_directory
+from benchmarks.harness.latency_proxy import adding_latency
+from benchmarks.harness.processes import scratch_directory
 from servers.postgres_server import DURABLE, PostgresServer, running_postgres
 from servers.rabbitmq_server import RabbitMQNode, running_node
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from benchmarks import ticks
 from benchmarks.defaults.workloads import WORKLOADS
-from benchmarks.processes import log_tail, running_processes
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import log_tail, running_processes
 
 if TYPE_CHECKING:
     from benchmarks.defaults.systems import DefaultConfigSystem, Setup

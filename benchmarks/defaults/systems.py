@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import ticks
 from benchmarks.defaults.servers import ServerKind, SharedServers
-from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import child_environ, log_tail, running_processes, scratch_directory
 from servers.redis_server import running_redis
 
 _APPS = "benchmarks.defaults.apps"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 ROUND_TRIP_S = 0.002
 TASK_S = 0.1

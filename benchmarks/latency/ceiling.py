@@ -18,9 +18,9 @@ from multiprocessing import get_context
 from uuid import uuid4
 
 from benchmarks.defaults.servers import SharedServers
+from benchmarks.harness.latency_proxy import adding_latency
+from benchmarks.harness.processes import scratch_directory
 from benchmarks.latency import LIMIT, ROUND_TRIP_S
-from benchmarks.latency_proxy import adding_latency
-from benchmarks.processes import scratch_directory
 from celeriac.coordination import open_coordination
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest, PermitStore
 from servers.redis_server import running_redis

@@ -7,12 +7,12 @@ import sys
 from contextlib import ExitStack
 from dataclasses import replace
 
-from benchmarks import ticks
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import DefaultConfigSystem, installed_command, prepared_system
+from benchmarks.harness import ticks
+from benchmarks.harness.latency_proxy import adding_latency
+from benchmarks.harness.processes import running_processes
 from benchmarks.latency import LIMIT, ROUND_TRIP_S, SLOTS
-from benchmarks.latency_proxy import adding_latency
-from benchmarks.processes import running_processes
 
 TASKS = 600
 #: The share of the backlog at each end that is not timed, because slots are starting or running out of tasks.

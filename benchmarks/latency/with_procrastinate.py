@@ -8,7 +8,7 @@ import os
 import procrastinate
 
 from benchmarks import latency
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=os.environ["BENCH_BROKER_URL"]))
 

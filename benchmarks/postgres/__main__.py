@@ -13,13 +13,14 @@ from typing import Any
 
 import click
 
-from benchmarks import report, tables, ticks
 from benchmarks.__main__ import load_when_quiet
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import cpu_time_s, scratch_directory, suspended
 from benchmarks.postgres import systems
-from benchmarks.processes import cpu_time_s, scratch_directory, suspended
-from benchmarks.publish import publish_results
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import STOCK, environ_of
+from benchmarks.publishing import report, tables
+from benchmarks.publishing.publish import publish_results
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import STOCK, environ_of
 from servers.postgres_server import PostgresServer
 from servers.redis_server import running_redis
 

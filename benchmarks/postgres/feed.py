@@ -6,8 +6,8 @@ import os
 import time
 from pathlib import Path
 
-from benchmarks import ticks
 from benchmarks.apps import BULK, ours
+from benchmarks.harness import ticks
 
 BACKLOG = 5_000
 

@@ -19,9 +19,10 @@ from typing import Any
 import click
 import psycopg
 
-from benchmarks import report, ticks
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import cpu_time_s
 from benchmarks.postgres import systems
-from benchmarks.processes import cpu_time_s
+from benchmarks.publishing import report
 from servers.postgres_server import PostgresServer
 
 _SIZE = """

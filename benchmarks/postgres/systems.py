@@ -14,10 +14,10 @@ from typing import Any
 import psutil
 import psycopg
 
-from benchmarks import report
-from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import PROGRAMS, SystemUnderTest
+from benchmarks.harness.processes import cpu_time_s, scratch_directory
+from benchmarks.publishing import report
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import PROGRAMS, SystemUnderTest
 from servers.postgres_server import DURABLE, PostgresServer, running_postgres
 
 _PACKAGES = ("psycopg", "procrastinate", "pgqueuer", "asyncpg", "dbos")

@@ -21,7 +21,7 @@ from redis import Redis
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.single import SingleSender, running_pair
 from benchmarks.defaults.systems import DefaultConfigSystem, Setup, prepared_system
-from benchmarks.processes import process_tree
+from benchmarks.harness.processes import process_tree
 from support.request_counts import counting_statements
 from support.waiting import eventually
 

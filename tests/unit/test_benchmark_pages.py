@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 import pytest
-from benchmarks import publish, tables
 from benchmarks.__main__ import measure_rounds
 from benchmarks.defaults.systems import CELERIAC_ON_RABBITMQ, STOCK_WITH_GUARANTEES, SYSTEMS
-from benchmarks.processes import ROOT
-from benchmarks.systems import STOCK
+from benchmarks.harness.processes import ROOT
+from benchmarks.publishing import publish, tables
+from benchmarks.tuned.systems import STOCK
 
 
 def rates(**by_workload):

@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import celeriac
-from benchmarks.systems import SAQ_PROGRAMS
+from benchmarks.tuned.systems import SAQ_PROGRAMS
 
 #: The published result of each measurement.
-RESULTS = Path(__file__).parent / "results"
+RESULTS = Path(__file__).parents[1] / "results"
 #: The latest run of each measurement on this machine.
-RUNS = Path(__file__).parents[1] / "build" / "results"
+RUNS = Path(__file__).parents[2] / "build" / "results"
 _PACKAGES = (
     "celery", "kombu", "redis", "hiredis", "gevent", "taskiq", "taskiq-redis", "taskiq-pipelines",
     "dramatiq", "huey", "django-celery-beat", "celery-redbeat", "procrastinate", "dbos",

@@ -1,4 +1,4 @@
-"""What the console's pages cost at a million runs: `python -m benchmarks.console`."""
+"""What the console's pages cost at a million runs: `python -m benchmarks.features.console`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ import psutil
 from sqlalchemy import Connection, String, Table, cast, literal, select, text, true
 
 from applications.console import letter
-from benchmarks.systems import PROGRAMS
+from benchmarks.tuned.systems import PROGRAMS
 from celeriac import send_many
 from celeriac.app import create_app
 from celeriac.plan import read_plan

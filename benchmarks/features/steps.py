@@ -3,7 +3,7 @@
 Each system has one process, which runs workflows of 100 empty steps, first one at a time and then on eight threads.
 Celeriac's tasks come from its broker and store a result. DBOS's workflows are called directly, without a queue.
 
-python -m benchmarks.steps [--rounds N]
+python -m benchmarks.features.steps [--rounds N]
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from pathlib import Path
 
 import click
 
-from benchmarks import report, tables, ticks
 from benchmarks.__main__ import load_when_quiet
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import child_environ, log_tail, running_processes, scratch_directory
 from benchmarks.postgres.systems import describe_environment, running_server
-from benchmarks.processes import child_environ, log_tail, running_processes, scratch_directory
-from benchmarks.publish import publish_results
+from benchmarks.publishing import report, tables
+from benchmarks.publishing.publish import publish_results
 from celeriac import create_app
 from servers.postgres_server import PostgresServer
 
@@ -42,7 +43,7 @@ concurrency = {threads}
 _CELERIAC = f"""\
 import celeriac
 from celery import shared_task
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 def work(number):
     tick(number)
@@ -57,7 +58,7 @@ _DBOS = f"""\
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from dbos import DBOS
-from benchmarks.ticks import tick
+from benchmarks.harness.ticks import tick
 
 url, threads, workflows = sys.argv[1:]
 DBOS(config={{"name": "bench", "system_database_url": url, "log_level": "WARNING"}})

@@ -10,9 +10,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from benchmarks import ticks
-from benchmarks.processes import child_environ, log_tail, running_processes
-from benchmarks.systems import SystemUnderTest
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import child_environ, log_tail, running_processes
+from benchmarks.tuned.systems import SystemUnderTest
 
 
 class BenchmarkRunner:
@@ -35,7 +35,7 @@ class BenchmarkRunner:
         `how` is "one_by_one", "in_bulk" or "as_group". `what` is "send", or "idle" to send each task after
         the previous one has finished.
         """
-        command = [self.system.python, "-m", "benchmarks.produce", f"benchmarks.apps.{self.system.app}"]
+        command = [self.system.python, "-m", "benchmarks.tuned.produce", f"benchmarks.apps.{self.system.app}"]
         command += [how if what == "send" else what, kind, str(count), str(payload_bytes)]
         command.append(str(self.expect(count)))
         ended = subprocess.run(

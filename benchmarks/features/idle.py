@@ -1,6 +1,6 @@
 """The CPU use of an idle worker with many blocked keys, and the duration of `celeriac queues`.
 
-PYTHONPATH=. python -m benchmarks.idle [KEYS [Redis|SQLite]]
+PYTHONPATH=. python -m benchmarks.features.idle [KEYS [Redis|SQLite]]
 
 Half of the keys wait for an event with a timeout. The others wait for a permit that a task in a paused queue has
 reserved. One call of each kind is sent, and its entries are copied for the other keys, which saves minutes.

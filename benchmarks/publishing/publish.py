@@ -1,6 +1,6 @@
 """Writes a run's tables into the documentation, and keeps the run as the published result of its kind.
 
-Usage: python -m benchmarks.publish [RESULTS_FILE...]
+Usage: python -m benchmarks.publishing.publish [RESULTS_FILE...]
 
 The default is the published result of each kind.
 """
@@ -13,10 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import tables
 from benchmarks.defaults import systems as defaults
-from benchmarks.processes import ROOT
-from benchmarks.report import RESULTS
+from benchmarks.harness.processes import ROOT
+from benchmarks.publishing import tables
+from benchmarks.publishing.report import RESULTS
 
 #: The highest load average per core at which the machine counts as idle.
 IDLE_LOAD_PER_CORE = 0.25

@@ -1,6 +1,6 @@
 """How long a small customer's call waits behind a large customer's backlog, with a fair limit and on stock Celery.
 
-PYTHONPATH=. python -m benchmarks.fairness [BACKLOG]
+PYTHONPATH=. python -m benchmarks.features.fairness [BACKLOG]
 
 Both systems have one worker with four prefork processes on Redis, and each task sleeps for 20 ms. The backlog is sent
 before the worker starts. Once it is running, ten small customers send one call each, a tenth of a second apart.
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from redis import Redis
 
-from benchmarks.processes import scratch_directory
+from benchmarks.harness.processes import scratch_directory
 from servers.redis_server import running_redis
 
 BACKLOG, SLOTS, SMALL_CUSTOMERS = 10_000, 4, 10

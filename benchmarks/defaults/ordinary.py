@@ -9,7 +9,7 @@ from redis import Redis
 from benchmarks.defaults import systems
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.single import SingleSender, running_pair
-from benchmarks.processes import cpu_time_s, process_tree
+from benchmarks.harness.processes import cpu_time_s, process_tree
 from support.request_counts import counting_redis_requests
 
 SYSTEMS = tuple(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 LOG_NAME = "workers.log"
 # Some workers, such as saq's, do not exit on SIGTERM to their parent process.
 STOP_TIMEOUT_S = 3.0

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 
 from redis import Redis
 
-from benchmarks.processes import memory_mb, scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import NAPS_AT_ONCE, SystemUnderTest, environ_of
+from benchmarks.harness.processes import memory_mb, scratch_directory
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import NAPS_AT_ONCE, SystemUnderTest, environ_of
 from servers.redis_server import RedisServer, running_redis
 
 # Each measurement sends this share of `SystemUnderTest.tasks`.

@@ -1,6 +1,6 @@
 """Compares the drain rate of a queue of 10,000 messages with that of a queue of a million.
 
-Usage: python -m benchmarks.depths
+Usage: python -m benchmarks.tuned.depths
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from uuid import uuid4
 
 from redis import Redis
 
-from benchmarks import ticks
-from benchmarks.processes import scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import SYSTEMS, SystemUnderTest, environ_of
+from benchmarks.harness import ticks
+from benchmarks.harness.processes import scratch_directory
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import SYSTEMS, SystemUnderTest, environ_of
 from servers.redis_server import running_redis
 
 DEEP, SHALLOW, SHALLOW_TIMES = 1_000_000, 10_000, 5

@@ -1,14 +1,14 @@
-"""Times sending a large group with stock Celery and with Celeriac: `python -m benchmarks.groups`."""
+"""Times sending a large group with stock Celery and with Celeriac: `python -m benchmarks.tuned.groups`."""
 
 from __future__ import annotations
 
 import statistics
 from pathlib import Path
 
-from benchmarks.depths import system_under_test
-from benchmarks.processes import scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import STOCK, SystemUnderTest, environ_of
+from benchmarks.harness.processes import scratch_directory
+from benchmarks.tuned.depths import system_under_test
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import STOCK, SystemUnderTest, environ_of
 from servers.redis_server import running_redis
 
 TASKS, ROUNDS = 10_000, 3

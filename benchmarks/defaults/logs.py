@@ -1,6 +1,6 @@
 """What `[records] logs` costs per task in ordinary use, for tasks that log no line and ten lines.
 
-python -m benchmarks.logs [ROUNDS]
+python -m benchmarks.defaults.logs [ROUNDS]
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks import ordinary
-from benchmarks.defaults import systems
+from benchmarks.defaults import ordinary, systems
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.single import running_pair
-from benchmarks.processes import cpu_time_s, running_processes
+from benchmarks.harness.processes import cpu_time_s, running_processes
 
 ROUNDS, LINES = 3, (0, 10)
 #: The time in which the recorder receives and stores the last events.

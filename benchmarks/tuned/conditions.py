@@ -2,7 +2,7 @@
 
 A run takes a few minutes:
 
-python -m benchmarks.conditions [ROUNDS [SCALE]]
+python -m benchmarks.tuned.conditions [ROUNDS [SCALE]]
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
-from benchmarks.latency_proxy import running_proxy
-from benchmarks.processes import scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
+from benchmarks.harness.latency_proxy import running_proxy
+from benchmarks.harness.processes import scratch_directory
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
 from servers.redis_server import RedisServer, running_redis
 
 ROUNDS = 1

@@ -1,4 +1,4 @@
-"""Compares one Redis master with three, on six queues: `python -m benchmarks.cluster [ROUNDS] [TASKS]`.
+"""Compares one Redis master with three, on six queues: `python -m benchmarks.tuned.cluster [ROUNDS] [TASKS]`.
 
 Two cores cannot run three masters and enough workers to saturate them. The benchmark therefore measures CPU
 time, to estimate the throughput that the busiest master would allow if every process had its own core.
@@ -13,9 +13,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.depths import system_under_test
-from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import BenchmarkRunner
+from benchmarks.harness.processes import cpu_time_s, scratch_directory
+from benchmarks.tuned.depths import system_under_test
+from benchmarks.tuned.runner import BenchmarkRunner
 from servers.redis_cluster import running_cluster
 from servers.redis_server import running_redis
 

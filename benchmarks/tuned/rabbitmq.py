@@ -1,4 +1,4 @@
-"""Compares Celeriac with stock Celery on RabbitMQ: `python -m benchmarks.rabbitmq [ROUNDS [SCALE]]`.
+"""Compares Celeriac with stock Celery on RabbitMQ: `python -m benchmarks.tuned.rabbitmq [ROUNDS [SCALE]]`.
 
 The systems take turns. Both store results in Redis, use publisher confirms and prefetch 100 messages per
 slot. Celeriac is measured on its default quorum queue and on a classic queue, which is stock Celery's
@@ -12,9 +12,9 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.processes import cpu_time_s, scratch_directory
-from benchmarks.runner import BenchmarkRunner
-from benchmarks.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
+from benchmarks.harness.processes import cpu_time_s, scratch_directory
+from benchmarks.tuned.runner import BenchmarkRunner
+from benchmarks.tuned.systems import STOCK, SYSTEMS, SystemUnderTest, environ_of
 from servers.rabbitmq_server import RabbitMQNode, running_node
 from servers.redis_server import running_redis
 

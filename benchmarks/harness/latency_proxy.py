@@ -1,4 +1,4 @@
-"""A TCP proxy that delays data. `python -m benchmarks.latency_proxy PORT DELAY_S` prints the proxy's port."""
+"""A TCP proxy that delays data. `python -m benchmarks.harness.latency_proxy PORT DELAY_S` prints the proxy's port."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ DELAY_S = 0.0005
 @contextmanager
 def running_proxy(port: int, delay_s: float = DELAY_S) -> Iterator[int]:
     """Run the proxy in a subprocess and yield its port."""
-    command = [sys.executable, "-m", "benchmarks.latency_proxy", str(port), str(delay_s)]
+    command = [sys.executable, "-m", "benchmarks.harness.latency_proxy", str(port), str(delay_s)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

@@ -1,4 +1,4 @@
-"""Compares schedulers with many schedules: `python -m benchmarks.beats`."""
+"""Compares schedulers with many schedules: `python -m benchmarks.features.beats`."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ import click
 import psutil
 from redis import Redis
 
-from benchmarks import report
 from benchmarks.__main__ import load_when_quiet
-from benchmarks.publish import publish_results
-from benchmarks.systems import PROGRAMS
+from benchmarks.publishing import report
+from benchmarks.publishing.publish import publish_results
+from benchmarks.tuned.systems import PROGRAMS
 from servers.redis_server import RedisServer, running_redis
 
 LARGE_COUNT, LARGEST_COUNT = 10_000, 100_000
 BASELINE_COUNT, DUE_COUNT = 501, 500
 FEW_COUNT, BURST_COUNT = 10, 10_000
-_ROOT = Path(__file__).resolve().parents[1]
+_ROOT = Path(__file__).resolve().parents[2]
 # The duration of the idle measurement, and the timeout for each step.
 _IDLE_S, _STEP_TIMEOUT_S = 3.0, 120.0
 

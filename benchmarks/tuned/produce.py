@@ -1,4 +1,4 @@
-"""The producer process. `python -m benchmarks.produce APP WHAT KIND COUNT BYTES FIRST` prints JSON."""
+"""The producer process. `python -m benchmarks.tuned.produce APP WHAT KIND COUNT BYTES FIRST` prints JSON."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from benchmarks.ticks import read
+from benchmarks.harness.ticks import read
 
 # The pause lets the worker become idle. It is randomized to avoid synchronizing with the worker's polling.
 PAUSE_S = (0.02, 0.10)

@@ -1,4 +1,4 @@
-"""Compares Celeriac's console with Flower on the same 100,000 tasks: `python -m benchmarks.flower`."""
+"""Compares Celeriac's console with Flower on the same 100,000 tasks: `python -m benchmarks.features.flower`."""
 
 from __future__ import annotations
 
@@ -15,8 +15,15 @@ from urllib.parse import urlencode
 import click
 from celery import Celery
 
-from benchmarks.console import CONSOLE, fetch_page, memory_mb, running_site, time_page_loads, wait_until
-from benchmarks.systems import PROGRAMS
+from benchmarks.features.console import (
+    CONSOLE,
+    fetch_page,
+    memory_mb,
+    running_site,
+    time_page_loads,
+    wait_until,
+)
+from benchmarks.tuned.systems import PROGRAMS
 from servers.redis_server import RedisServer, running_redis
 
 TASKS = 100_000

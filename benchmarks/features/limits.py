@@ -1,6 +1,6 @@
 """Measures the cost of limits, the benefit of batches, and how one key's backlog delays other keys.
 
-PYTHONPATH=. python -m benchmarks.limits [ROUNDS]
+PYTHONPATH=. python -m benchmarks.features.limits [ROUNDS]
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import celery
 import psutil
 
 import celeriac
-from benchmarks.processes import scratch_directory
+from benchmarks.harness.processes import scratch_directory
 from servers.redis_server import running_redis
 
 ROUNDS, TASKS, BACKLOG, KEYS = 5, 4000, 100_000, 100

@@ -6,9 +6,9 @@ import statistics
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from benchmarks import systems as tuned
 from benchmarks.defaults import systems as defaults
 from benchmarks.defaults.workloads import ALL_WORKLOADS
+from benchmarks.tuned import systems as tuned
 
 #: Maps a system's name to its measurements, one per round. A measurement that failed is empty.
 Rounds = dict[str, list[dict[str, Any]]]

@@ -2,7 +2,7 @@
 
 A task on a real worker writes its clock every 5 ms, and this process reads. The systems alternate in short rounds.
 
-python -m benchmarks.streams [ROUNDS]
+python -m benchmarks.features.streams [ROUNDS]
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import redis.asyncio
 from celery import Celery
 
 import celeriac
-from benchmarks import report
-from benchmarks.processes import child_environ, running_processes, scratch_directory
+from benchmarks.harness.processes import child_environ, running_processes, scratch_directory
+from benchmarks.publishing import report
 from servers.redis_server import running_redis
 
 ROUNDS, VALUES, WARM_UP = 10, 120, 20

@@ -1,4 +1,4 @@
-"""Measures what each fast path gains: `python -m benchmarks.fast_paths [ROUNDS [NAME...]]`.
+"""Measures what each fast path gains: `python -m benchmarks.defaults.fast_paths [ROUNDS [NAME...]]`.
 
 One system runs with all fast paths, and one for each path runs without it. They take short turns, so that changes in
 the machine's speed affect all of them. `amqp` is measured on RabbitMQ, also with a backlog, `follow-ups` on

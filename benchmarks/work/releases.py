@@ -1,6 +1,6 @@
 """The CPU time of a task in this release, compared with another one.
 
-PYTHONPATH=. python -m benchmarks.releases OTHER [ROUNDS] [--limit]
+PYTHONPATH=. python -m benchmarks.work.releases OTHER [ROUNDS] [--limit]
 
 OTHER is the other release's Python, or its `src` directory. With --limit, the task has a concurrency limit.
 

@@ -1,0 +1,1 @@
+"""Benchmarks of single features, such as limits, schedules, steps and the console."""

@@ -1,0 +1,1 @@
+"""Starts the benchmarked processes, delays their connections and counts their finished tasks."""

@@ -1,0 +1,1 @@
+"""Saves a run's measurements, and writes its tables into the documentation."""

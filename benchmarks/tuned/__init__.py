@@ -1,0 +1,1 @@
+"""Compares task queues that are configured for throughput, with tasks that do nothing."""
