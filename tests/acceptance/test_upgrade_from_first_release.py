@@ -1,4 +1,4 @@
-"""The upgrade guide's steps for 4b6b721, including the rollback."""
+"""The upgrade from the first build, before 0.1.0, including the rollback."""
 
 import io
 import json

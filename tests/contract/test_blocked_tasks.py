@@ -49,7 +49,7 @@ def make_app(folder: Path, name: str, coordination: str = "") -> Any:
 
 
 def strip_groups(store: Any) -> None:
-    """Leave the parked tasks as release e689fc88 stores them."""
+    """Leave the parked tasks as builds before 0.1.0 store them."""
     if isinstance(store, RedisCoordination):
         store._client.delete(*(store._redis_key("permits", name) for name in ("index", "indexed")))
     else:

@@ -47,7 +47,7 @@ def has_foreign_ticket(message: TaskMessage) -> bool:
     """Return whether the flow-control headers of a message were copied from another task."""
     if message.ticket is None or message.ticket == ticket_of(message):
         return False
-    # Release e689fc88 copies the headers of the first call to its batch.
+    # Builds before 0.1.0 copy the headers of the first call to its batch.
     return not (message.ticket in (message.calls or ()) and (is_retry(message.headers) or message.blocked))
 
 

@@ -12,7 +12,7 @@ from celery.result import AsyncResult, EagerResult, GroupResult
 from celeriac.errors import AppError
 from celeriac.message import wire
 
-#: In the event at which a `receive` is parked, this precedes the round. See `flow.mailboxes`.
+#: In the event at which a `receive` is parked, this precedes the round. See `flow.waits.mailboxes`.
 ROUND_SEPARATOR = "\x1f"
 
 

@@ -48,7 +48,7 @@ from celeriac.records.letter_totals import (
 from celeriac.records.runs import mark_runs_dead
 from celeriac.records.schema import letters
 
-#: The schema of 4b6b721, whose letters lack only the fault id. The next migration computes it for all rows.
+#: A schema from before 0.1.0, whose letters lack only the fault id. The next migration computes it for all rows.
 _BEFORE_FAULTS = "0002"
 _IS_OF_FAULT = and_(
     letters.c.fault == bindparam("of"), letters.c.state.in_(bindparam("among", expanding=True))

@@ -105,7 +105,7 @@ class CallPlacer:
 
     def _has_joined_line(self, task: Any, message: TaskMessage) -> bool:
         """Return whether its sender has put a call in line, although the message names no reservation."""
-        # Release e689fc88 names no ticket either.
+        # Builds before 0.1.0 name no ticket either.
         if message.place is not None and message.ticket is None and not policy_of(task).ordered:
             return True
         # A broker that applies limits itself does not change the message.

@@ -5,7 +5,7 @@ hides the message of a queued or delayed task, reports the revocation as a worke
 If the revoking process crashes partway, the next worker to receive the marked message revokes it. The same
 happens if a worker crashes while holding a revoked task.
 
-A task that is not found may be running, and may send another message. `flow.revocations` covers those.
+A task that is not found may be running, and may send another message. `flow.interventions.revocations` covers those.
 """
 
 from __future__ import annotations

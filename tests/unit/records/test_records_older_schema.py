@@ -1,4 +1,4 @@
-"""Recording dead letters in the records of 4b6b721, as `dead list` does, leaves their schema unchanged."""
+"""Recording dead letters in records from before 0.1.0, as `dead list` does, leaves their schema unchanged."""
 
 from contextlib import closing
 from pathlib import Path

@@ -349,7 +349,7 @@ class RedisPermitStore:
 
     def released_unconfirmed_tasks(self, prefix: str) -> list[ParkedMessage]:
         candidates = set(self._read_unconfirmed_releases())
-        # Release e689fc88 does not list its hand-offs, but an abandoned one makes its limit due.
+        # Builds before 0.1.0 do not list their hand-offs, but an abandoned one makes its limit due.
         if names := self._due_limit_names([prefix], _CHUNK):
             candidates.update(_pair_limits_with_tickets(names, self._run_permit_script("reserved", names)))
         found = self._load_messages_with_rank(

@@ -213,7 +213,7 @@ class SqlPermitReader:
         self, prefix: str, groups: Sequence[str] | None = None
     ) -> Iterator[ParkedMessage]:
         if groups is not None:
-            # The tasks that release e689fc88 has parked have no group.
+            # Tasks that were parked before 0.1.0 have no group.
             scans = (self._iter_pages(read_next_of_group, group) for group in (None, *groups))
             return (stored for scan in scans for stored in scan if stored.limit.startswith(prefix))
         # PostgreSQL expects few rows to match the bare comparison, and would then sort the table for each page.

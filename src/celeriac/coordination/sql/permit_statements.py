@@ -185,7 +185,7 @@ FROM celeriac_permits
 WHERE who = :ticket AND {_opaque("is_running = false AND (limit_name = :limit OR lapses_at IS NULL)")}
 """
 PARK = f"{_INSERT} VALUES (:limit, :ticket, false, :origin, :position, NULL, :message, :group) {_OR_REPLACE}"
-#: Release e689fc88 withdraws a task without locking its limit.
+#: Builds before 0.1.0 withdraw a task without locking its limit.
 LOCK_PARKED = f"""
 SELECT who FROM celeriac_permits WHERE {_of_ticket(PARKED)} AND coalesce(message = :message, true) FOR UPDATE
 """

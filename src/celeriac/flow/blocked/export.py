@@ -108,7 +108,7 @@ def pause_limited_tasks_during_export(
 
     Args:
         timeout_s: How long to wait for the running tasks to finish.
-        has_consumers: Returns whether the old broker has workers. Those of e689fc88 leave no trace in the store.
+        has_consumers: Returns whether the old broker has workers. Before 0.1.0, they left no trace in the store.
 
     Yields:
         Whether there were workers to stop.

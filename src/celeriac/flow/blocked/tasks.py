@@ -145,7 +145,7 @@ class BlockedTasks:
         if found is not None and found[0].limit.startswith(self._names.prefix):
             for task in filter(self._is_call_still_in_claim, self._decode_parked_messages([found[0]])):
                 return task, found[1]
-        # Release e689fc88 points from a held call to its claim.
+        # Builds before 0.1.0 point from a held call to its claim.
         pointer = self._context.store.load_document(f"kept:{digest_if_too_long(task_id)}")
         name = pointer.value.decode().removeprefix("claim:") if pointer is not None else ""
         claim = self._claims.load_claim(name) if name.startswith(self._names.prefix) else None
@@ -180,7 +180,7 @@ class BlockedTasks:
         )
 
     def _duplicate_calls_from_older_version(self) -> list[BlockedTask]:
-        """Return the duplicate calls that release e689fc88 has stored, unless a worker has indexed them since."""
+        """Return the duplicate calls that were stored before 0.1.0, unless a worker has indexed them since."""
         store = self._context.store
         may_hold = any(
             policy.unique and policy.unique.on_conflict in ("again", "replace")

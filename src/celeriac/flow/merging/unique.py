@@ -323,7 +323,7 @@ class UniqueTaskCoordinator:
             self._end_claim_of_lost_task(name, self._claim_name_and_rule(message)[1], claim.task_id)
 
     def add_missing_duplicate_markers(self) -> None:
-        """Add the markers that are missing, because release e689fc88 held the call or its sender died."""
+        """Add the markers that are missing, because a build before 0.1.0 held the call or its sender died."""
         for name, claim in iter_claims(self._context.store, self._context.names):
             if claim.to_send:
                 self.park_duplicate_marker(name, claim.to_send)
@@ -396,7 +396,7 @@ def _is_unique_task_message(message: TaskMessage) -> bool:
 
 
 def _message_revision(message: TaskMessage) -> int | None:
-    """Return a message's revision, or None for an exclusive call. Release e689fc88 does not tell them apart."""
+    """Return a message's revision, or None for an exclusive call. Builds before 0.1.0 mark both alike."""
     return None if message.claim is not None and message.merge is None else message.revision or 0
 
 

@@ -1,4 +1,4 @@
-"""Support for tasks that release e689fc88 has parked, which have no group label."""
+"""Support for tasks that were parked before 0.1.0, which have no group label."""
 
 from __future__ import annotations
 
