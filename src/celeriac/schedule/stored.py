@@ -39,7 +39,7 @@ _LOCK_TTL, _LOCK_TIMEOUT_S = timedelta(seconds=5), 30.0
 _AT_ONCE = timedelta(milliseconds=1)
 _DELETED = ScheduleState(text=OFF, settled=0.0)
 #: How long a deletion also applies to a copy of the schedule that `celeriac move` brings from another store.
-_KEEP_DELETIONS = timedelta(days=30)
+_KEEP_DELETIONS = timedelta(days=7)
 _MAX_WRITE_ATTEMPTS = 50
 _Revisions = Annotated[list[int], msgspec.Meta(min_length=_SHARDS, max_length=_SHARDS)]
 T = TypeVar("T")
