@@ -667,3 +667,15 @@ def test_one_app_under_two_names_keeps_its_workers_and_a_variable_for_each_url(p
     assert [question["at"] for question in report["questions"]] == ["Makefile:2"]
     assert 'broker = "${QUEUE_URL:-redis://}"\nresults = "${STORE_URL:-redis://}"' in report["text"]
     assert "ADOPT-108" in codes(report)
+
+
+@pytest.mark.full
+def test_tls_settings_beside_a_bare_url_are_no_difference(place):
+    place.environ["REDIS_URL"] = "rediss://127.0.0.1:1/0"
+    place.write(
+        "tasks.py",
+        "import os, ssl\nfrom celery import Celery\ntls = {'ssl_cert_reqs': ssl.CERT_REQUIRED}\n"
+        "app = Celery('tasks', broker=os.environ['REDIS_URL'], backend=os.environ['REDIS_URL'])\n"
+        "app.conf.update(broker_use_ssl=tls, redis_backend_use_ssl=tls)\n",
+    )
+    assert 'broker = "${REDIS_URL:-rediss://}"' in adopted(place, within=240)["text"]

@@ -354,7 +354,8 @@ def _iter_beat_schedule_entries(schedule: Any) -> Iterator[tuple[str, Any]]:
 
 def _result_backend_class_name(app: Any) -> str:
     try:
-        return type(app.backend).__qualname__
+        # Celery has one class for Redis with and without TLS, and Celeriac has two.
+        return type(app.backend).__qualname__.removeprefix("Tls")
     except Exception as error:  # A missing client library must not prevent the rest of the snapshot.
         return f"{type(error).__name__}: {error}"
 
