@@ -139,6 +139,7 @@ nav:
       - Libraries that hook into Celery: docs/reference/libraries.md
       - Autoscaling: docs/reference/autoscaling.md
       - Deployment: docs/reference/deployment.md
+      - Environment files: docs/reference/environment-files.md
       - Encryption and signing: docs/reference/security.md
       - Web framework integrations: docs/reference/web-frameworks.md
       - The console: docs/reference/console.md
