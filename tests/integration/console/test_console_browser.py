@@ -261,6 +261,16 @@ def test_open_confirmation_keeps_its_queue_when_the_rows_are_reordered(site: Sit
 
 
 @pytest.mark.full
+def test_live_update_keeps_the_order_of_failure_groups(site: Site, browser: Browser) -> None:
+    keep(site.plan, letter(5, task="shop.newer"), letter(9, task="shop.older"))
+    page = open_page(browser, f"{site.url}/failures")
+    keep(site.plan, letter(1, task="shop.older"), letter(2, task="shop.added"))
+    site.context.invalidate_cache()
+    refresh_until(page, "4 dead tasks")
+    assert re.findall(r"shop\.(\w+)", page.inner_text("tbody")) == ["added", "newer", "older"]
+
+
+@pytest.mark.full
 def test_selected_rows_are_cancelled(site: Site, browser: Browser) -> None:
     app = app_of(site.plan)
     for name in "abc":

@@ -65,12 +65,11 @@ def find_awaited_call(app: Celery, task_id: str, letter: str | None = None) -> A
         CoordinationError: If the coordination store is unavailable.
     """
     flow = get_flow_control(app)
-    if letter is None:
+    digest = short_sha256_digest(permit_ticket_of_task_id(task_id))
+    holds = [hold for hold in flow.holds.read() if hold.letter == letter or hold.task == digest]
+    limits = list(map(flow.holds.limit_of, holds))
+    if not limits and letter is None:
         limits = list(_find_turns(flow, [task_id])[task_id])
-    else:
-        digest = short_sha256_digest(permit_ticket_of_task_id(task_id))
-        holds = [hold for hold in flow.holds.read() if hold.letter == letter or hold.task == digest]
-        limits = list(map(flow.holds.limit_of, holds))
     if not limits:
         return None
     for limit, wait in OrderedKeys(flow.context).read_waits(limits).items():

@@ -117,10 +117,10 @@ def _is_enclosed_by(run: RunRecord, name: str) -> bool:
 
 def _announced_ids_from_step(run: RunRecord, name: str) -> set[str]:
     steps = upcoming_steps(run)
-    ids = {step.task_id for step in steps if step.task_id == name}
-    if stage := _stage_with_id(steps, name):
-        ids |= {step.task_id for step in steps if step.stage >= stage[0].stage}
-    return set(filter(None, ids))
+    stage = _stage_with_id(steps, name)
+    if not stage:
+        return {name} & {step.task_id for step in steps}
+    return {step.task_id for step in steps if step.task_id and step.stage >= stage[0].stage}
 
 
 def _stage_with_id(steps: Sequence[PlannedStep], name: str) -> list[PlannedStep]:
