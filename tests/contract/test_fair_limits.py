@@ -84,7 +84,6 @@ class Ledger(Shop):
     def sweep_after_expiry(self, key: str = "a") -> None:
         """Let a key's reservation expire, and sweep as a worker does."""
         limit, permits = f"shop/task/shop.*={key}", self.flow.context.permits
-        self.flow.endings.is_in_transit = LostDependencyDetector(self.app).is_task_in_transit
         [ticket] = permits.running_and_reserved_tickets(limit)
         request = ConcurrencyPermitRequest(limit, 1, ticket, 0)
         permits.reserve_permits([request], timedelta(milliseconds=1))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -22,6 +22,7 @@ from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.interventions.overrides import PauseAndOverrideCache
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.permits.lines import OrderedLines
+from celeriac.flow.search import PendingSearch
 from celeriac.message import TaskMessage
 from celeriac.message.arguments import position_of
 from celeriac.plan import Plan, Policy, policy_for
@@ -43,9 +44,16 @@ class FlowContext:
     Args:
         store: The coordination store, if it is already open.
         app: The Celery app. Without one, limits can be inspected but no task can be published.
+        open_search: Returns the search of the app's pending tasks. Without it, no task is ever found to be lost.
     """
 
-    def __init__(self, plan: Plan, store: Coordination | None = None, app: Celery | None = None) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        store: Coordination | None = None,
+        app: Celery | None = None,
+        open_search: Callable[[], PendingSearch] | None = None,
+    ) -> None:
         self.plan = plan
         self.names = StoreKeyNames(plan.name)
         self.steering = PauseAndOverrideCache(plan)
@@ -53,6 +61,7 @@ class FlowContext:
         self.late_requests = RetryQueue("checkpoints", capacity=10_000)
         self._store = store
         self._app = app
+        self._open_search = open_search
         self._opening = ProcessLocal(threading.Lock)
 
     @property
@@ -68,6 +77,11 @@ class FlowContext:
             with self._opening.get():
                 self._store = self._store or open_coordination(self.plan.coordination, self.plan.folder)
         return self._store
+
+    @cached_property
+    def search(self) -> PendingSearch | None:
+        """The search of the app's pending tasks, if there is one."""
+        return None if self._open_search is None else self._open_search()
 
     def close(self) -> None:
         """Close the connections to the coordination store."""

@@ -29,6 +29,7 @@ from celeriac.flow.permits.endings import OrderedCallEndings
 from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.search import PendingSearch
 from celeriac.flow.throttling.breaker import SharedBreaker, import_failure_classes
 from celeriac.flow.throttling.ledger import SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter
@@ -48,6 +49,7 @@ class FlowControl:
         store: The coordination store, if it is already open.
         clock: The clock of the circuit breakers, if it is not the store's.
         app: The Celery app. Without one, breakers and rates can be used, but no task can be parked or published.
+        open_search: See `FlowContext`.
     """
 
     def __init__(
@@ -56,23 +58,25 @@ class FlowControl:
         store: Coordination | None = None,
         clock: Clock | None = None,
         app: Celery | None = None,
+        open_search: Callable[[], PendingSearch] | None = None,
     ) -> None:
         self._clock = clock
         self._breakers = {
             policy.breaker.name: policy.breaker for policy in plan.tasks.values() if policy.breaker
         }
-        self.context = context = FlowContext(plan, store, app)
+        self.context = context = FlowContext(plan, store, app, open_search)
         self.steering = context.steering
         self.rules = rules = TaskLimitResolver(context)
         self.batches = BatchCollector(context)
         self.dependencies = dependencies = TaskDependencyTracker(context)
-        self.dispatcher = dispatcher = PermitDispatcher(context, rules, self.batches, dependencies)
+        self.dispatcher = dispatcher = PermitDispatcher(
+            context, rules, self.batches, dependencies, self._end_turn
+        )
         self.unique = unique = UniqueTaskCoordinator(context, rules, dispatcher)
         self._releaser = releaser = PermitReleaser(context, dispatcher)
         self.admission = FlowAdmission(context, dispatcher, dependencies, unique, releaser)
         self.outcomes = TaskOutcomeRecorder(context, dependencies, dispatcher)
         self.endings = endings = OrderedCallEndings(context, rules, dispatcher, releaser)
-        dispatcher.end_turn = endings.end_turn_of
         self.sweeper = BlockedTaskSweeper(
             context, rules, dispatcher, self.batches, dependencies, unique, endings
         )
@@ -81,6 +85,10 @@ class FlowControl:
         )
         self.leases = self._execution.leases
         self.holds = LetterHolds(context)
+
+    def _end_turn(self, message: TaskMessage) -> None:
+        # The dispatcher and the endings need each other, because ending a turn dispatches the next call.
+        self.endings.end_turn_of(message)
 
     @property
     def store(self) -> Coordination:

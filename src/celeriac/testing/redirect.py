@@ -11,11 +11,11 @@ from pathlib import Path
 from celery import Celery
 from msgspec.structs import replace
 
+from celeriac.app.setup.flow import create_flow_control
 from celeriac.app.setup.settings import broker_transport_options_from_plan
 from celeriac.compat.celery import default_and_current_apps, disconnect_app, set_default_and_current_apps
 from celeriac.compat.configuration import write_settings
 from celeriac.deadletters import LetterPublisher
-from celeriac.flow import FlowControl
 from celeriac.payloads import install_payload_store
 from celeriac.plan import Outbox, Plan
 from celeriac.runtime import attach_runtime, runtime_of
@@ -71,7 +71,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
     sink = LetterPublisher(app, plan.letters.queue)
     os.environ.update(environ)
     write_settings(app.conf, **settings)
-    attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=FlowControl(plan, app=app)))
+    attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=create_flow_control(plan, app)))
     install_payload_store(app, plan)
     app.set_current()
     app.set_default()

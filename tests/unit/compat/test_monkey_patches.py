@@ -23,7 +23,6 @@ Assignment = tuple[str, str]
 METHODS = {name for kind in (Task, Popen) for name, _ in inspect.getmembers_static(kind, inspect.isfunction)}
 #: These look like patches, but set a documented callback or an attribute of one of our own objects.
 NOT_PATCHES = {
-    ("app/pending/predecessors.py", "is_pending"),
     ("compat/amqp.py", "_connection"),
     ("compat/renamed.py", "__getattr__"),
     ("deadletters/recorder.py", "on_declared"),

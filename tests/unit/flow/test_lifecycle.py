@@ -761,7 +761,6 @@ def test_the_dependent_of_a_task_that_left_no_outcome_fails(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.LostDependencyDetector(shop.app).is_task_lost
     forgotten = shop.app.AsyncResult("forgotten")
     forgotten.ignored = True
     dependent = shop.b.apply_async(("never",), after=[forgotten])
@@ -783,7 +782,6 @@ def test_a_dependent_keeps_waiting_for_an_id_that_is_sent_later(
 ) -> None:
     monkeypatch.setattr(sweeper, "_SEARCH_AFTER", timedelta())
     shop = make()
-    shop.flow.sweeper.is_gone = predecessors.LostDependencyDetector(shop.app).is_task_lost
     dependent = shop.b.apply_async(("second",), after=["later"])
     due = LimitDueForSweep(shop.flow.context.names.permit_queue_name("after", "later"), "", 0, False, None)
     with monkeypatch.context() as patch:

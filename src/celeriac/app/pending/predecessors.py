@@ -14,8 +14,6 @@ from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celery import bootsteps
-
 from celeriac.app.pending.registry import PendingTasks
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
@@ -26,7 +24,6 @@ from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import OUTCOME_TTL, TaskDependencyTracker
 from celeriac.message import TaskMessage, wire
 from celeriac.pending import UnsupportedOperation
-from celeriac.runtime import runtime_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -158,14 +155,3 @@ class LostDependencyDetector:
 
 def _as_bytes(body: bytes | str) -> bytes:
     return body.encode(errors="replace") if isinstance(body, str) else body
-
-
-class LostDependencyDetectorBootstep(bootsteps.Step):
-    """The worker bootstep that lets the flow-control sweeper detect lost dependencies."""
-
-    def __init__(self, worker: Any, **options: Any) -> None:
-        super().__init__(worker, **options)
-        if (flow := runtime_of(worker.app).gate) is not None:
-            detector = LostDependencyDetector(worker.app)
-            flow.sweeper.is_gone = detector.is_task_lost
-            flow.endings.is_in_transit = detector.is_task_in_transit

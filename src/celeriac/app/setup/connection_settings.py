@@ -17,6 +17,7 @@ from celeriac.app.setup.broker_selection import (
     discard_fallback_broker_selection,
     select_reachable_broker_or_first_listed,
 )
+from celeriac.app.setup.flow import create_flow_control
 from celeriac.app.setup.settings import (
     broker_dependent_settings,
     broker_transport_options_from_plan,
@@ -32,7 +33,6 @@ from celeriac.compat.configuration import (
     remove_assignment,
     write_settings,
 )
-from celeriac.flow import FlowControl
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
@@ -92,7 +92,7 @@ class BrokerSettingsDeriver:
 
     def _attach_plan(self, plan: Plan) -> None:
         app, self.plan = self._app, plan
-        attach_runtime(app, replace(runtime_of(app), plan=plan, gate=FlowControl(plan, app=app)))
+        attach_runtime(app, replace(runtime_of(app), plan=plan, gate=create_flow_control(plan, app)))
 
     def _follow_app_urls(self, before: Plan) -> None:
         """Make the runtime use the broker and the result backend that the app sets itself."""

@@ -14,6 +14,7 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.app.setup.adoption import adopt as adopt  # noqa: PLC0414 - a released import path
 from celeriac.app.setup.adoption import load_plan, prepare_app
 from celeriac.app.setup.connection_settings import BrokerSettingsDeriver
+from celeriac.app.setup.flow import create_flow_control
 from celeriac.app.setup.purging import revoke_ordered_calls_on_purge
 from celeriac.app.setup.settings import (
     CANCEL_ON_CONNECTION_LOSS,
@@ -174,7 +175,7 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
         Runtime(
             plan,
             LetterPublisher(app, plan.letters.queue),
-            FlowControl(plan, app=app),
+            create_flow_control(plan, app),
             change_schedule=_change_schedule,
         ),
     )
@@ -219,7 +220,6 @@ def install_celeriac_on_app(app: Celery, plan: Plan, *, is_finalizing: bool = Fa
     app.steps["worker"].add("celeriac.executors.lost_leases:LeaseGuard")
     app.steps["worker"].add("celeriac.executors.draining:DrainingControl")
     app.steps["worker"].add("celeriac.executors.stopping:Shutdown")
-    app.steps["worker"].add("celeriac.app.pending.predecessors:LostDependencyDetectorBootstep")
     if plan.records is not None:
         symbol_by_name("celeriac.history.task_events:enable_task_events")(app)
     _keep_plan_applied(app, plan)

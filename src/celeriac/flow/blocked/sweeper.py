@@ -69,11 +69,7 @@ class _SweepResult(NamedTuple):
 
 
 class BlockedTaskSweeper:
-    """Sweeps the permit queues of one plan. Any number of workers can do so at once.
-
-    Attributes:
-        is_gone: Returns whether a task that has been awaited since a given time is no longer pending anywhere.
-    """
+    """Sweeps the permit queues of one plan. Any number of workers can do so at once."""
 
     def __init__(
         self,
@@ -92,7 +88,6 @@ class BlockedTaskSweeper:
         self._batches = batches
         self._dependencies = dependencies
         self._unique = unique
-        self.is_gone: Callable[[str, float, bool], bool] = lambda task_id, awaited_since, was_sent: False
         self._endings = endings
         self._started_at = time.time()
         self._is_store_used = False
@@ -402,7 +397,8 @@ class BlockedTaskSweeper:
             since = max(since, message.sent or 0.0)
 
         def is_lost(other_id: str) -> bool:
-            return self.is_gone(other_id, since, was_sent)
+            search = self._context.search
+            return search is not None and search.is_task_lost(other_id, since, was_sent)
 
         if task_id and self._oldest_parked_task_age(due) > _SEARCH_AFTER and is_lost(task_id):
             return _SweepResult(self._dependencies.release_orphaned_dependents(due.limit, task_id, is_lost))

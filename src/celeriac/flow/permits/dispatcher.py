@@ -126,7 +126,7 @@ def _report_unsent(handoff: ParkedMessage, error: Exception) -> None:
 class PermitDispatcher:
     """Reserves permits for an app's messages, parks the blocked ones, and publishes them once they are released.
 
-    Attributes:
+    Args:
         end_turn: Advances an `ordered` key past a call that will never run again.
     """
 
@@ -136,13 +136,14 @@ class PermitDispatcher:
         rules: TaskLimitResolver,
         batches: BatchCollector,
         dependencies: TaskDependencyTracker,
+        end_turn: Callable[[TaskMessage], None],
     ) -> None:
         self._context = context
         self._names = context.names
         self._rules = rules
         self._batches = batches
         self._dependencies = dependencies
-        self.end_turn: Callable[[TaskMessage], None] = lambda message: None
+        self._end_turn = end_turn
 
     @cached_property
     def _direct(self) -> DirectRoute | None:
@@ -235,7 +236,7 @@ class PermitDispatcher:
         )
         # A revocation that is stored after this check finds the turn.
         if 0 < message.expires_at < message.due_at or has_stored_revocation(self._context, message):
-            self.end_turn(message)
+            self._end_turn(message)
 
     def _attach_gates(self, route: DirectRoute, passages: Sequence[_Passage]) -> None:
         """Move the remaining limits of each message into a gate, if the route accepts the message."""

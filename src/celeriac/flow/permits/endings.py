@@ -8,7 +8,7 @@ the note that is kept here for a call without such a result.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -31,11 +31,7 @@ _KEEP_NOTES = timedelta(hours=2)
 
 
 class OrderedCallEndings:
-    """Ends the turns of ordered calls. Methods raise `CoordinationError` during an outage.
-
-    Attributes:
-        is_in_transit: Returns whether a task is staged or at the broker, or None if the broker cannot be searched.
-    """
+    """Ends the turns of ordered calls. Methods raise `CoordinationError` during an outage."""
 
     def __init__(
         self,
@@ -48,7 +44,6 @@ class OrderedCallEndings:
         self._rules = rules
         self._dispatcher = dispatcher
         self._releaser = releaser
-        self.is_in_transit: Callable[[str], bool | None] = lambda task_id: None
 
     def note_end(self, task_id: str) -> None:
         """Record the end of a call that leaves neither SUCCESS nor REVOKED in the result backend."""
@@ -94,14 +89,18 @@ class OrderedCallEndings:
         first = self._context.permits.first_parked_messages(limit, 1)
         if first and task_id_of_ticket(first[0].ticket) == task_id:
             # A crash has left a copy of the call, which is sent in its place.
-            return self.is_in_transit(task_id) is False
+            return self._is_in_transit(task_id) is False
         if not self.has_ended(task_id):
             return False
         # Ids can be reused, so the end may be that of an earlier call, while this one has yet to start.
-        is_in_transit = self.is_in_transit(task_id)
+        is_in_transit = self._is_in_transit(task_id)
         if is_in_transit is None:
             return holder.state == "interrupted"
         return not is_in_transit
+
+    def _is_in_transit(self, task_id: str) -> bool | None:
+        search = self._context.search
+        return None if search is None else search.is_task_in_transit(task_id)
 
     def _release(self, limit: str, holder: PermitHolder) -> bool:
         """Remove a holder, and publish the next call. Return False if its run has yet to stop."""

@@ -1,0 +1,21 @@
+"""Creates an app's flow control."""
+
+from __future__ import annotations
+
+from celery import Celery
+
+from celeriac.flow import FlowControl
+from celeriac.flow.search import PendingSearch
+from celeriac.plan import Plan
+
+
+def create_flow_control(plan: Plan, app: Celery) -> FlowControl:
+    """Return flow control that publishes through an app, and can search that app's pending tasks."""
+
+    def open_search() -> PendingSearch:
+        # A process that only sends never searches, so it does not import the stores of pending tasks.
+        from celeriac.app.pending.predecessors import LostDependencyDetector  # noqa: PLC0415
+
+        return LostDependencyDetector(app)
+
+    return FlowControl(plan, app=app, open_search=open_search)
