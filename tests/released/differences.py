@@ -48,6 +48,10 @@ class Difference(NamedTuple):
 
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
 EXPECTED: dict[str, Difference] = {
+    "test_the_form_in_a_keys_row_changes_only_that_key": Difference(
+        "(5, None)",
+        "It uses the first row of the Limits page, whose keys are now sorted by name so that they keep their places.",
+    ),
     **{
         f"test_worker_command_is_found_in_every_kind_of_file[{variant}\\n]": Difference(
             "not enough values to unpack",
