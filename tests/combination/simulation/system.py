@@ -271,7 +271,7 @@ class Deployment:
             "" if self.scenario.store == "redis-broker" else f'coordination = "{self.coordination}"',
             f'results = "{self.results}"\nstate = "sqlite:///{self.directory}/records.db"',
             f"[queues.{QUEUE}]",
-            "max_length = 1" if scenario.has("short queue") else "",
+            'max_length = 1\nwhen_full = "spool"' if scenario.has("short queue") else "",
             f'[pools.main]\nqueues = ["{QUEUE}"]\nexecutor = "threads"',
             f'[sending]\nignore_headers = ["{NUMBER_HEADER}"]',
         ]
