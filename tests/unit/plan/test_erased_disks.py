@@ -73,6 +73,12 @@ def test_dokku_does_not_get_herokus_deadline(monkeypatch, variable):
     assert longest_drain_s() == float("inf")
 
 
+def test_variable_that_resembles_dokkus_keeps_herokus_deadline(monkeypatch):
+    monkeypatch.setenv("DYNO", "worker.1")
+    monkeypatch.setenv("GIT_REVISION", "1")
+    assert longest_drain_s() == 20
+
+
 def test_cloud_run_service_has_a_deadline_but_knative_does_not(monkeypatch):
     monkeypatch.setenv("K_SERVICE", "shop")
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)

@@ -6,6 +6,7 @@ import math
 import os
 import tempfile
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from celeriac.errors import PlanError
@@ -25,8 +26,8 @@ class Platform:
         default_s: The time between its signal to stop and SIGKILL.
         maximum_s: The longest such time that it allows, if it documents a limit.
         setting: The platform's setting for that time, or None if a user cannot change it.
-        imitated_by: The prefixes of variables that reveal a self-hosted platform with the same `variable`. Its
-            operator chooses the deadline.
+        imitated_by: Glob patterns of the variables that reveal a self-hosted platform with the same `variable`.
+            Its operator chooses the deadline.
     """
 
     name: str
@@ -44,13 +45,13 @@ class Platform:
 
     def is_imitated(self) -> bool:
         """Return whether the variable comes from a self-hosted platform."""
-        return any(name.startswith(self.imitated_by) for name in os.environ)
+        return any(fnmatchcase(name, pattern) for name in os.environ for pattern in self.imitated_by)
 
 
 #: The first match counts. `make docs` writes the manual's table from this list.
 PLATFORMS = (
     # Dokku sets DYNO too.
-    Platform(name="Heroku", variable="DYNO", default_s=30, maximum_s=30, imitated_by=("DOKKU_", "GIT_REV")),
+    Platform(name="Heroku", variable="DYNO", default_s=30, maximum_s=30, imitated_by=("DOKKU_*", "GIT_REV")),
     Platform(
         name="Render",
         variable="RENDER_SERVICE_ID",
