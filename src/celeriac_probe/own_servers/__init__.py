@@ -31,10 +31,10 @@ def names_other_host(url: str) -> bool:
 
 
 def _host_of(url: str) -> str:
-    # `urlsplit` refuses some lists of hosts. A PostgreSQL URL can have its host in the query.
-    found = re.match(r"[\w+]+://(?:[^/]*@)?(\[.*?\]|[^:/?,;@]+)", url) or re.search(
-        r"[?&]host=([\w.-]+)", url
-    )
+    # A PostgreSQL URL can have its host in the query, which then takes precedence.
+    in_query = re.search(r"[?&]host(?:addr)?=([\w.-]+)", url)
+    # `urlsplit` refuses some lists of hosts.
+    found = in_query or re.match(r"[\w+]+://(?:[^/]*@)?(\[.*?\]|[^:/?,;@]+)", url)
     return found[1].lower() if found else ""
 
 

@@ -292,6 +292,13 @@ def test_operators_broker_replaces_that_of_compose(url):
     assert names_other_host(url)
 
 
+@pytest.mark.parametrize("login", ["", "postgres@", "postgres:secret@", "shop:secret@"])
+def test_host_in_the_query_decides_whatever_the_login(login):
+    assert names_other_host(f"postgresql://{login}/shop?host=db.example")
+    assert names_other_host(f"postgresql://{login}/shop?sslmode=require&hostaddr=192.0.2.1")
+    assert not names_other_host(f"postgresql://{login}/shop?host=localhost")
+
+
 @pytest.mark.parametrize("url", ["", "redis://", "amqp://", "sqlite:///broker.db", "sqs://localhost:4566"])
 def test_development_broker_does_not_replace_that_of_compose(url):
     assert not names_other_host(url)
