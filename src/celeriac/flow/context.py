@@ -195,7 +195,7 @@ class FlowContext:
         except self._publisher.broker_error_types:
             return None
 
-    @property
+    @cached_property
     def has_result_backend(self) -> bool:
         """Whether the app has a result backend."""
         return not isinstance(self.app.backend, DisabledBackend)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 _NAMED_OR_LATER = frozenset(
     {wire.CALL, wire.HELD, wire.GENERATION, wire.RETRIED, wire.MOVES, wire.DEATH, wire.DEATHS}
 )
+_REPEATS = frozenset({wire.RETRIED, wire.HELD, wire.GENERATION})
 _PAST_RUNS = frozenset({wire.RETRIED, wire.GENERATION, wire.RESUME, wire.DEATHS})
 _OWN_COUNTERS = frozenset({wire.GENERATION, wire.EDITION, wire.RESUME, wire.HELD, wire.RETRIED})
 
@@ -57,7 +58,7 @@ class Attempt(NamedTuple):
 
 def is_repeat(headers: Mapping[str, Any]) -> bool:
     """Return whether the call was accepted earlier, with another message."""
-    return wire.HELD in headers or wire.GENERATION in headers or is_retry(headers)
+    return not _REPEATS.isdisjoint(headers) or bool(headers.get("retries"))
 
 
 def is_retry(headers: Mapping[str, Any]) -> bool:

@@ -12,7 +12,7 @@ from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac.errors import BrokerError, QueueFull
 from celeriac.message import wire
-from celeriac.message.attempt import is_replay, is_retry
+from celeriac.message.attempt import is_repeat
 from celeriac.system.deadlines import time_left_s
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
@@ -76,9 +76,8 @@ class OutgoingMessage(NamedTuple):
         """Whether a full queue may reject this message. Retries, dead letters and other follow-ups are accepted."""
         headers = self.message["headers"] or {}
         return not (
-            is_retry(headers)
+            is_repeat(headers)
             or wire.is_dead_letter(headers)
-            or is_replay(headers)
             or (
                 (key := wire.idempotency_key(headers)) is not None and not str(key).startswith(wire.SEND_ONCE)
             )
