@@ -245,13 +245,15 @@ def _report_then_settle(holder: Holder, outcome: Outcome, settle: Callable[[], N
 
 
 def _settle_success(holder: Holder, flow: FlowControl | None) -> None:
-    if RUNS in holder.message.delivery_info:
-        run_log_of(holder.app).record_end(holder.message)
+    received = holder.message
+    is_redelivered = RUNS in received.delivery_info
+    if is_redelivered:
+        run_log_of(holder.app).record_end(received)
     holder.settle_message(requeue=False)
     if flow is not None:
-        headers = holder.message.headers
-        flow.release_dependents_of_succeeded_task(message := TaskMessage(headers=headers))
-        if may_have_run(headers) or RUNS in holder.message.delivery_info:
+        message = TaskMessage(headers=received.headers)
+        flow.release_dependents_of_succeeded_task(message)
+        if is_redelivered or may_have_run(message.headers):
             end_stream(flow.context, message, holder.context, "succeeded")
 
 
