@@ -136,7 +136,7 @@ def settings_copied_to_task(task: Any) -> dict[str, str]:
     annotated = {name for values in resolve_all(task.app.annotations, type(task)) for name in values}
     copied = {}
     for attribute, setting in task.from_config:
-        owner = next((base for base in type(task).__mro__ if attribute in vars(base)), Task)
+        owner = next((each for each in type(task).__mro__ if attribute in vars(each)), Task)
         if owner is Task or attribute in annotated:
             continue
         names = list(vars(owner))
