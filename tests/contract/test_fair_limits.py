@@ -344,6 +344,7 @@ def test_a_worker_warns_once_that_delayed_calls_can_be_overtaken(open_ledger, ca
     ledger = open_ledger(**ORDERED)
     placer = CallPlacer(SimpleNamespace(app=ledger.app, connection_errors=()))
     ledger.send("a1 b1", countdown=600)
+    caplog.clear()  # The sender warns too.
     ledger.wake()
     for received in (ledger.fetch(), ledger.fetch()):
         received.delivery_info["due_in_s"] = 0
