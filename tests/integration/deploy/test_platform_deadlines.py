@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
+import sys
 from contextlib import closing, suppress
 
 import psutil
@@ -34,6 +35,27 @@ celeriac.task(name="early", acks_late=False)(hang)
 @celeriac.task(name="short", acks_late=False)
 def short(key):
     return work(key, gate="signalled")
+"""
+#: Runs the recorder, and pauses it before it writes the last of the history.
+SLOW_RECORDER = """
+import os, sys, time
+
+from celeriac.deadletters.recorder import DeadLetterRecorder
+from celeriac.history.recorder import RunRecorder
+from celeriac_probe.entry import main
+
+def stop_slowly(self, stop=RunRecorder.stop):
+    print("history is unwritten", flush=True)
+    while not os.path.exists("signalled"):
+        time.sleep(0.05)
+    stop(self)
+
+def run_aloud(self, on_ready, run=DeadLetterRecorder.run):
+    run(self, lambda: print("is recording", flush=True))
+
+RunRecorder.stop = stop_slowly
+DeadLetterRecorder.run = run_aloud
+sys.exit(main())
 """
 #: The platform with the shortest default that a worker can meet.
 [FLY] = [platform for platform in PLATFORMS if platform.name == "Fly.io"]
@@ -119,3 +141,15 @@ def test_task_that_ignores_its_interruption_is_kept(project, request, executor, 
 def test_deadline_is_met_on_each_broker(project, request, broker, executor):
     deployment = Deployment(project, broker_url(broker, request), FLY, FLY.default_s, executor)
     deployment.check("worker main", ("early", "late", "short"), is_stubborn=True)
+
+
+def test_recorder_outlasts_a_repeated_sigterm(project):
+    shop = project(plan='[celeriac]\nname = "shop"\n[queues.default]\n[records]\n')
+    shop.write("slow_recorder.py", SLOW_RECORDER)
+    recorder = shop.start(sys.executable, "slow_recorder.py", "recorder")
+    recorder.wait_for_log("is recording")
+    recorder.signal(signal.SIGTERM)
+    recorder.wait_for_log("history is unwritten")
+    recorder.signal(signal.SIGTERM)
+    shop.write("signalled", "")
+    assert recorder.wait() == 0

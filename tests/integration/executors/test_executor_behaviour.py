@@ -157,6 +157,20 @@ def test_remapped_sigterm_stops_the_worker_when_its_last_task_ends(start, execut
 
 
 @executors(full=["prefork", "processes"])
+def test_repeated_remapped_sigterm_lets_the_task_finish(start, executor):
+    shop, worker, app = start(executor, 'grace = "1h"', REMAP_SIGTERM="SIGQUIT")
+    result = app.send_task("shop.wait")
+    eventually((shop.folder / "started").exists, within=60)
+    # A second request for a cold shutdown would interrupt the task, and a third would kill it.
+    for count in range(1, 5):
+        worker.signal(signal.SIGTERM)
+        eventually(lambda count=count: worker.log.count("Warm shutdown") == count, within=60)
+    shop.write("finish", "")
+    assert worker.wait() == 0
+    assert result.get(60) == "finished"
+
+
+@executors(full=["prefork", "processes"])
 def test_remapped_sigterm_cancels_tasks_after_the_grace_period(start, executor):
     shop, worker, app = start(executor, 'grace = "1s"', REMAP_SIGTERM="SIGQUIT")
     result = app.send_task("shop.wait")
