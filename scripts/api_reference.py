@@ -51,7 +51,7 @@ RESULTS = {
     "celeriac.records": ("RunRecord", "RunOutcome", "Letter"),
     "celeriac.control.letters": ("LetterOperationResult", "LetterOperationFailure"),
     "celeriac.control.cancelling": ("CancelResult",),
-    "celeriac.control.policies.occurrences": ("Occurrence",),
+    "celeriac.control.scheduling.occurrences": ("Occurrence",),
 }
 
 _HEAD = """\

@@ -148,7 +148,7 @@ def main(rounds: int) -> None:
             started = time.perf_counter()
             limited.delay(f"small {number}").get(timeout=300)
             waits.append(time.perf_counter() - started)
-        backlog = app.celeriac.gate.store.permits.read_limit_usage(["bench/task/bench.limited=big"])[0].parked
+        backlog = app.celeriac.flow.store.permits.read_limit_usage(["bench/task/bench.limited=big"])[0].parked
         print(
             f"a task behind {backlog:,} of another key: {1000 * statistics.median(waits):.0f} ms, "
             f"at most {1000 * max(waits):.0f} ms"

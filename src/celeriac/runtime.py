@@ -65,16 +65,21 @@ class Runtime:
     Attributes:
         plan: The app's plan.
         sink: The publisher of dead letters.
-        gate: The app's flow control.
+        flow: The app's flow control.
         hooks: The registered hooks.
         change_schedule: Applies a change to a stored schedule that the outbox has held.
     """
 
     plan: Plan
     sink: DeadLetterSink
-    gate: FlowControl | None = None
+    flow: FlowControl | None = None
     hooks: HookList = field(default_factory=HookList)
     change_schedule: Callable[[Celery, bytes], None] | None = None
+
+    @property
+    def gate(self) -> FlowControl | None:
+        """The earlier name of `flow`."""
+        return self.flow
 
 
 def attach_runtime(app: Any, runtime: Runtime) -> None:
@@ -118,7 +123,7 @@ def find_runtime(app: Celery) -> Runtime | None:
 def flow_of(app: Celery) -> FlowControl | None:
     """Return the app's flow control, or None if it has no plan."""
     runtime = find_runtime(app)
-    return None if runtime is None else runtime.gate
+    return None if runtime is None else runtime.flow
 
 
 def plan_with_only_policies(plan: Plan) -> Plan:

@@ -138,7 +138,7 @@ class Shop:
         code = run(["--plan", str(self._path), *arguments])
         printed = self._capsys.readouterr()
         assert code == exits, printed
-        self.flow.steering.refresh()
+        self.flow.overrides.refresh()
         return printed.err if exits else printed.out
 
     def change(self, key: str | None, *options: str) -> None:

@@ -187,7 +187,7 @@ def test_listing_a_queue_reads_no_tasks_of_other_queues(scene: Scene) -> None:
 
 def test_key_with_waiting_tasks_is_reported_among_too_many_keys(scene: Scene, monkeypatch) -> None:
     assert not read_limit_usage_reports(scene.plan)[0].may_omit_keys
-    monkeypatch.setattr("celeriac.flow.permits.ordering._MAX_KEYS_COUNTED", 2)
+    monkeypatch.setattr("celeriac.flow.ordered.ordering._MAX_KEYS_COUNTED", 2)
     for key in "abc":
         scene.app.tasks["import"].delay(key)
     first = read_limit_usage_reports(scene.plan)[0]

@@ -700,7 +700,7 @@ def test_without_broadcasts_a_cancellation_still_reaches_the_children(shop, send
     monkeypatch.setattr("kombu.Connection.supports_exchange_type", lambda *_: False)
     cancelled = cancelling.cancel(shop.plan, shop.app, [result.id])
     assert "cannot remove or stop 1 child task" in cancelled.unseen[0]
-    shop.flow.steering.refresh()
+    shop.flow.overrides.refresh()
     assert (was_revoked_earlier(shop.app, held), parked(shop)) == (True, [])
 
 

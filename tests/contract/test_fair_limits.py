@@ -26,7 +26,7 @@ from celeriac.doctor.release_checks.pending_work import check_release
 from celeriac.doctor.rules.waiting import check_limit_backlog
 from celeriac.errors import AppError, CoordinationUnavailable, FlowError, LetterError
 from celeriac.flow.identity import MAX_KEY_CHARS
-from celeriac.flow.permits.ordering import LetterHolds
+from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.plan import SharedLimit
 from celeriac.publish import publisher
 from celeriac.records import DeadLetterStore, LetterFilter
@@ -165,14 +165,14 @@ def test_one_key_gets_another_limit_until_it_is_reset(open_ledger, name):
     )
     ledger.operator.set_limit(name, key="a", concurrency=1)
     assert [(it.key, it.concurrency) for it in ledger.operator.limits()] == [(None, 3), ("a", 1)]
-    ledger.flow.steering.refresh()
+    ledger.flow.overrides.refresh()
     ledger.send("a1 a2 a3 b1")
     assert ledger.queued() == 2
     next_step = describe_blocked_task(ledger.operator.find(ledger.ids["a2"]).task)[2]
     assert next_step.text.replace("'", "").endswith(f"limits {name} --key a --concurrency N")
     with patch("celeriac.control.policies.limits.READ_EVERY_S", 0):
         ledger.operator.set_limit(name, key="a")
-    ledger.flow.steering.refresh()
+    ledger.flow.overrides.refresh()
     assert ledger.queued() == (3 if name == "imports" else 4)
     assert sorted(ledger.run().split()) == ["a1", "a2", "a3", "b1"]
     assert [it.key for it in ledger.operator.limits()] == [None]
@@ -194,7 +194,7 @@ def test_the_override_of_a_long_key_is_stored_under_its_digest(open_ledger):
     ledger, key = open_ledger(**FAIR), "secret" * 20
     ledger.operator.set_limit("imports", key=key, concurrency=1)
     [shown] = [report.key for report in ledger.operator.limits() if report.has_own_limit]
-    ledger.flow.steering.refresh()
+    ledger.flow.overrides.refresh()
     send_many([ledger.work.s("a", key)] * 2)
     assert (ledger.queued(), "secret" in shown) == (1, False)
     ledger.run()
@@ -520,7 +520,7 @@ def test_a_paused_call_holds_up_the_other_tasks_of_its_ordered_key(open_ledger):
 
     ledger.send("b1 b2")
     change(pausing.pause)
-    ledger.flow.steering.refresh()
+    ledger.flow.overrides.refresh()
     ledger.send("a1 a2")
     for name in ("a3", "b3", "c1"):
         ledger.other.delay(name, name[0])
@@ -623,7 +623,7 @@ def test_cancelling_a_call_whose_process_has_died_advances_the_key(open_ledger):
     ledger.flow.context.permits.acquire(request, "host:1:run!", timedelta(hours=1))
     with pytest.raises(FlowError, match="is running"):
         ledger.operator.skip(ledger.ids["a1"])
-    with patch("celeriac.flow.permits.endings.lease_holder_may_be_alive", return_value=False):
+    with patch("celeriac.flow.ordered.endings.lease_holder_may_be_alive", return_value=False):
         ledger.operator.cancel(ledger.ids["a1"])
     assert ledger.run() == "a2"
 

@@ -181,16 +181,16 @@ def test_a_batch_is_not_due_for_an_autoscaler_that_is_ahead(host: MakeHost) -> N
 
 def test_a_pause_and_a_resume_apply_on_every_host(host: MakeHost) -> None:
     operator, worker = host(), host()
-    pauses, steering = PauseAndOverrideStore(operator.plan.name, operator.flow.store), worker.flow.steering
+    pauses, overrides = PauseAndOverrideStore(operator.plan.name, operator.flow.store), worker.flow.overrides
     with wrong_clock(-DAY_S):
         pauses.pause("task:job", time.time() + 3600)
     with wrong_clock(DAY_S):
-        steering.refresh()
-        assert steering.find_pause_target_for_task("job", "") == "task:job"
-        assert list(read_pauses_in_force(steering.reader.get(), worker.plan.name)) == ["task:job"]
+        overrides.refresh()
+        assert overrides.find_pause_target_for_task("job", "") == "task:job"
+        assert list(read_pauses_in_force(overrides.reader.get(), worker.plan.name)) == ["task:job"]
         assert pauses.resume("task:job")
     with wrong_clock(-DAY_S):
-        eventually(lambda: steering.refresh() or not steering.active_pauses())
+        eventually(lambda: overrides.refresh() or not overrides.active_pauses())
 
 
 def test_a_worker_that_is_ahead_keeps_the_limits_of_the_others(host: MakeHost) -> None:

@@ -200,7 +200,7 @@ def test_a_pause_holds_back_tasks_that_were_parked_before_it(make_shop: MakeShop
     (running,), pauses = take_all(shop.app), PauseAndOverrideStore(shop.plan.name, shop.flow.store)
     with shop.flow.apply_limits_to_task_run(ONE, TaskMessage(headers=running.headers)):
         pauses.pause("task:a")
-        shop.flow.steering.refresh()
+        shop.flow.overrides.refresh()
     assert shop.take_queued() == []
     pauses.resume("task:a")
     shop.flow.release_paused_tasks("task:a")

@@ -47,7 +47,7 @@ def task(request: pytest.FixtureRequest, tmp_path: Path, coordination_url: str) 
 
 @pytest.fixture
 def few_listed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("celeriac.flow.permits.ordering._MAX_KEYS_DESCRIBED", 5)
+    monkeypatch.setattr("celeriac.flow.ordered.ordering._MAX_KEYS_DESCRIBED", 5)
     monkeypatch.setattr("celeriac.control.policies.limit_usage._MAX_KEYS_LISTED", 5)
 
 
@@ -123,8 +123,8 @@ def test_key_with_a_dead_letter_is_listed_among_busier_keys(task: Any) -> None:
 
 
 def test_counts_are_lower_bounds_beyond_the_keys_that_are_read(task: Any, monkeypatch) -> None:
-    monkeypatch.setattr("celeriac.flow.permits.ordering._MAX_KEYS_COUNTED", 3)
-    monkeypatch.setattr("celeriac.flow.permits.ordering._MAX_CALLS_EXAMINED", 1)
+    monkeypatch.setattr("celeriac.flow.ordered.ordering._MAX_KEYS_COUNTED", 3)
+    monkeypatch.setattr("celeriac.flow.ordered.ordering._MAX_CALLS_EXAMINED", 1)
     plan = task.app.celeriac.plan
     add_overdue_keys(task, accounts(0, 10))
 

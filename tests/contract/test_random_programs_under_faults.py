@@ -146,7 +146,7 @@ class Storm:
             is_complete = cancelling.cancel(self.shop.plan, self.shop.app, [task_id]).is_complete
         if not is_complete:
             assert cancelling.cancel(self.shop.plan, self.shop.app, [task_id]).is_complete
-        self.shop.flow.steering.refresh()
+        self.shop.flow.overrides.refresh()
         return next(numbers) > failing.start
 
     def parked(self):

@@ -52,7 +52,7 @@ def test_a_suspended_task_keeps_the_limits_that_lead_to_its_limit_of_one(shop):
 def block_behind_new_limit(shop):
     work = suspend_first_call(shop)
     Operator(shop.app).set_limit("api", key="acme", concurrency=1)
-    shop.flow.steering.refresh()
+    shop.flow.overrides.refresh()
     work.delay("second")
     shop.tell()
 
@@ -93,7 +93,7 @@ def test_a_paused_task_gives_up_a_limit_that_it_has_passed_without_a_reservation
     shop.app.send_task("work")
     shop.drain()
     PauseAndOverrideStore("shop", shop.flow.store).pause("task:work")
-    shop.flow.steering.refresh()
+    shop.flow.overrides.refresh()
     other.delay()
     shop.tell()
     assert shop.ran == ["other"]

@@ -107,7 +107,7 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
 
 def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
     """Read the state of each declared schedule from the ledger, and the worst of the stored ones as "(stored)"."""
-    from celeriac.control.policies.schedules import open_schedule_service
+    from celeriac.control.scheduling.schedules import open_schedule_service
     from celeriac.observe.metrics.sources import ScheduleReading
 
     with open_schedule_service(project.app(with_tasks=True)) as schedules:

@@ -17,7 +17,7 @@ from celeriac.cli.send import parse_json_or_text, parse_kwargs
 from celeriac.units import format_count, parse_future_time
 
 if TYPE_CHECKING:
-    from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
+    from celeriac.control.scheduling.schedules import ScheduleReport, ScheduleService
 
 
 _NAMES_ARGUMENT = click.argument("names", nargs=-1, metavar="[NAME]…", shell_complete=complete_schedule_names)
@@ -349,7 +349,7 @@ def resume_schedules(project: Project, names: Sequence[str], as_json: bool) -> N
 
 
 def _open_schedule_service(project: Project) -> AbstractContextManager[ScheduleService]:
-    from celeriac.control.policies.schedules import open_schedule_service
+    from celeriac.control.scheduling.schedules import open_schedule_service
 
     return open_schedule_service(project.app(with_tasks=True))
 

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from celeriac.control.policies.limit_usage import LimitGroup, LimitReport
     from celeriac.control.storage.outbox import OutboxReport
     from celeriac.control.storage.spool import SpoolReport
-    from celeriac.flow.permits.ordering import HeldKeys
+    from celeriac.flow.ordered.ordering import HeldKeys
     from celeriac.pending import PendingCounts
     from celeriac.plan import Plan
     from celeriac.transports.admin import ConsumerState
@@ -149,7 +149,7 @@ def status_command(project: Project, as_json: bool) -> None:  # noqa: PLR0912 - 
 
 def _read_held_keys(plan: Plan, counts: PendingCounts) -> HeldKeys:
     from celeriac.control.actions.skipping import read_held_keys
-    from celeriac.flow.permits.ordering import HeldKeys
+    from celeriac.flow.ordered.ordering import HeldKeys
 
     if not counts.known_task_count(reason="concurrency"):
         return HeldKeys()

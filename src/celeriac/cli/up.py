@@ -240,7 +240,7 @@ def _needs_beat(plan: Plan) -> bool:
     with suppress(CeleriacError), closing(open_document_reader(plan.coordination, plan.folder)) as reader:
         if reader.read(schedule_index_key(plan.name)) is not None:
             # This imports Celery, which the supervisor of most projects never needs.
-            from celeriac.control.policies.beats import needs_beat
+            from celeriac.control.scheduling.beats import needs_beat
 
             return needs_beat(plan)
     return False

@@ -22,8 +22,8 @@ from celeriac.control.actions.operations import BulkOperationService
 from celeriac.control.broker import QueueReader
 from celeriac.control.letters import DeadLetterService
 from celeriac.control.listing.search import TaskSearch
-from celeriac.control.policies.schedules import ScheduleService
 from celeriac.control.runs import History
+from celeriac.control.scheduling.schedules import ScheduleService
 from celeriac.errors import AppError, CeleriacError, ConsoleUnavailable
 from celeriac.pending.search_limits import limit_searches
 from celeriac.plan import Plan

@@ -21,7 +21,7 @@ from celeriac.control.listing.failures import FailureGroup, group_failed_runs_by
 from celeriac.control.policies import limit_usage
 from celeriac.control.policies.breakers import BreakerReport
 from celeriac.control.policies.breakers import list_breaker_reports as read_breakers
-from celeriac.control.policies.schedules import ScheduleReport
+from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor import DoctorReport, run_rules
 from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
 from celeriac.pending import PendingCounts, PendingTask

@@ -35,8 +35,8 @@ from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.revocations import store_endings
-from celeriac.flow.permits.endings import note_discarded_calls
-from celeriac.flow.permits.ordering import LetterHolds
+from celeriac.flow.ordered.endings import note_discarded_calls
+from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan

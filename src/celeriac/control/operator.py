@@ -17,9 +17,9 @@ from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
 from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
 from celeriac.control.policies.limits import LimitReport, override_limit, read_limit_usage_reports
-from celeriac.control.policies.occurrences import Occurrence
-from celeriac.control.policies.schedules import ScheduleReport, ScheduleService
 from celeriac.control.runs import History, key_headers, run_filter
+from celeriac.control.scheduling.occurrences import Occurrence
+from celeriac.control.scheduling.schedules import ScheduleReport, ScheduleService
 from celeriac.errors import AppError, BrokerError
 from celeriac.events import emit
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult

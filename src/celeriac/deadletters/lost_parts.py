@@ -271,9 +271,9 @@ class TaskLocator:
             return True
         if self.is_queued(chord) or any(self._ids_in_broker.intersection(part.ids) for part in missing):
             return True
-        gate = runtime_of(self._app).gate
-        if gate is not None and any(
-            gate.is_task_blocked(task_id) for part in missing for task_id in part.ids
+        flow = runtime_of(self._app).flow
+        if flow is not None and any(
+            flow.is_task_blocked(task_id) for part in missing for task_id in part.ids
         ):
             return True
         return any(task_id in self._task_ids_held_by_workers for part in missing for task_id in part.ids)

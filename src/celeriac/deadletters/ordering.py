@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow import FlowControl, get_flow_control
+from celeriac.flow.ordered.ordering import LetterHold, LetterHolds
 from celeriac.flow.permits.dispatcher import RESERVATION
-from celeriac.flow.permits.ordering import LetterHold, LetterHolds
 from celeriac.message import wire
 from celeriac.records import LetterFilter
 from celeriac.system.janitor import Chore

@@ -307,7 +307,7 @@ class FlowAdmission:
             pause_s = _BLOCKED_CHECK_S
             try:
                 # The reader does not create the store.
-                if self._context.steering.reader.get().may_have_permit_queues():
+                if self._context.overrides.reader.get().may_have_permit_queues():
                     labels = self._run_before_publishing(self._blocked_group_labels, send)
             except CeleriacError as error:
                 emit("flow", "limit.uncounted", queue=min(queues), error=error.message)

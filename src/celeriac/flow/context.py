@@ -21,7 +21,7 @@ from celeriac.errors import ResultsUnavailable
 from celeriac.flow.identity import CustomHeaderFingerprinter
 from celeriac.flow.interventions.overrides import PauseAndOverrideCache
 from celeriac.flow.key_names import StoreKeyNames
-from celeriac.flow.permits.lines import OrderedLines
+from celeriac.flow.ordered.lines import OrderedLines
 from celeriac.flow.search import PendingSearch
 from celeriac.message import TaskMessage
 from celeriac.message.arguments import position_of
@@ -56,7 +56,7 @@ class FlowContext:
     ) -> None:
         self.plan = plan
         self.names = StoreKeyNames(plan.name)
-        self.steering = PauseAndOverrideCache(plan)
+        self.overrides = PauseAndOverrideCache(plan)
         self.lines = OrderedLines(plan, lambda: self.store, self.policy_for_task, self._key_position)
         self.late_requests = RetryQueue("checkpoints", capacity=10_000)
         self._store = store
@@ -88,7 +88,7 @@ class FlowContext:
         self.late_requests.stop()
         if self._store is not None:
             self._store.close()
-        if reader := self.steering.reader.pop():
+        if reader := self.overrides.reader.pop():
             reader.close()
 
     @property

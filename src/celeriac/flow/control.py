@@ -1,4 +1,4 @@
-"""`FlowControl`, the entry point to flow control for the rest of Celeriac. An app has it as `app.celeriac.gate`."""
+"""`FlowControl`, the entry point to flow control for the rest of Celeriac. An app has it as `app.celeriac.flow`."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from celeriac.flow.key_names import RATE_KINDS
 from celeriac.flow.merging.batches import BatchCollector
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
+from celeriac.flow.ordered.endings import OrderedCallEndings
+from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
-from celeriac.flow.permits.endings import OrderedCallEndings
-from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.search import PendingSearch
@@ -65,7 +65,7 @@ class FlowControl:
             policy.breaker.name: policy.breaker for policy in plan.tasks.values() if policy.breaker
         }
         self.context = context = FlowContext(plan, store, app, open_search)
-        self.steering = context.steering
+        self.overrides = context.overrides
         self.rules = rules = TaskLimitResolver(context)
         self.batches = BatchCollector(context)
         self.dependencies = dependencies = TaskDependencyTracker(context)
@@ -215,7 +215,7 @@ class FlowControl:
 
     def forget_failure(self, message: TaskMessage) -> None:
         """Let new dependents of a dead letter wait for its replay. During an outage, they fail as before it."""
-        if message.caller is None and self.steering.plan_uses_task_dependencies():
+        if message.caller is None and self.overrides.plan_uses_task_dependencies():
             with suppress(CoordinationError):
                 self.dependencies.forget_failures([message.id, *map(str, message.calls or ())])
 
@@ -245,7 +245,7 @@ class FlowControl:
 
     def release_paused_tasks(self, target: str) -> None:
         """Release the tasks that a pause has held back."""
-        self.steering.refresh()
+        self.overrides.refresh()
         self.dispatcher.release_all_parked_tasks(self.context.names.permit_queue_name("paused", target))
 
     def publish_pending_batches_now(self) -> None:
@@ -274,6 +274,6 @@ def get_flow_control(app: Celery) -> FlowControl:
     Raises:
         AppError: If the app has no plan.
     """
-    flow = runtime_of(app).gate
+    flow = runtime_of(app).flow
     assert flow is not None
     return flow

@@ -60,7 +60,7 @@ class TaskLimitResolver:
         A paused queue normally keeps its tasks at the broker. Tasks under a shared limit are parked instead, so that
         they do not reserve its permits.
         """
-        target = self._context.steering.find_pause_target_for_task(
+        target = self._context.overrides.find_pause_target_for_task(
             task, key, queue if policy.limit is not None else ""
         )
         return (
@@ -169,7 +169,7 @@ class TaskLimitResolver:
 
     def _shares_of_keys(self, limit: str) -> Mapping[str, int]:
         shared = self._plan.limits.get(limit)
-        return {} if shared is None else self._context.steering.shares_of_keys(limit, shared)
+        return {} if shared is None else self._context.overrides.shares_of_keys(limit, shared)
 
     def task_rate_limit(self, policy: Policy, task: str, key: str) -> SharedRateLimiter | SharedLedger | None:
         """Return a task's own rate limit."""
@@ -257,7 +257,7 @@ class TaskLimitResolver:
     ) -> tuple[int | None, str | None]:
         if policy.concurrency is None and policy.rate is None:
             return None, None
-        return self._context.steering.effective_concurrency_and_rate(
+        return self._context.overrides.effective_concurrency_and_rate(
             self._matching_plan_task_pattern(task), policy, key if policy.key else ""
         )
 
@@ -266,5 +266,5 @@ class TaskLimitResolver:
         return (
             (None, None)
             if shared is None
-            else self._context.steering.effective_concurrency_and_rate(policy.limit or "", shared)
+            else self._context.overrides.effective_concurrency_and_rate(policy.limit or "", shared)
         )

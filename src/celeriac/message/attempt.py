@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 #: A message with one of these has its call's name, or follows a message that had none.
 _NAMED_OR_LATER = frozenset(
-    {wire.CALL, wire.HELD, wire.GENERATION, wire.RETRIED, wire.MOVES, wire.DEATH, wire.DEATHS}
+    {wire.CALL, wire.DEFERRALS, wire.GENERATION, wire.RETRIED, wire.MOVES, wire.DEATH, wire.DEATHS}
 )
-_REPEATS = frozenset({wire.RETRIED, wire.HELD, wire.GENERATION})
+_REPEATS = frozenset({wire.RETRIED, wire.DEFERRALS, wire.GENERATION})
 _PAST_RUNS = frozenset({wire.RETRIED, wire.GENERATION, wire.RESUME, wire.DEATHS})
-_OWN_COUNTERS = frozenset({wire.GENERATION, wire.EDITION, wire.RESUME, wire.HELD, wire.RETRIED})
+_OWN_COUNTERS = frozenset({wire.GENERATION, wire.REVISION, wire.RESUME, wire.DEFERRALS, wire.RETRIED})
 
 
 class Attempt(NamedTuple):
@@ -68,7 +68,7 @@ def is_retry(headers: Mapping[str, Any]) -> bool:
 
 def was_deferred(headers: Mapping[str, Any]) -> bool:
     """Return whether a worker has sent the call back to wait."""
-    return wire.HELD in headers
+    return wire.DEFERRALS in headers
 
 
 def was_suspended(headers: Mapping[str, Any]) -> bool:

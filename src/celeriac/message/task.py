@@ -88,15 +88,15 @@ class TaskMessage(msgspec.Struct):
     place = _Header[int](wire.PLACE, int)
     ticket = _Header[str](wire.TICKET, str)
     reserved = _ListHeader(wire.RESERVED)
-    deferrals = _Header[int](wire.HELD, int)
+    deferrals = _Header[int](wire.DEFERRALS, int)
     blocked = _Header[str](wire.BLOCKED, str)
     was_due = _Header[int](wire.WAS_DUE, int)
     unknown_since = _Header[float](wire.UNKNOWN_SINCE, int, float)
     deferred_run = _Header[str](wire.DEFERRED_RUN, str)
     # Unique and debounced tasks.
-    identity = _Header[str](wire.EQUAL, str)
+    identity = _Header[str](wire.IDENTITY, str)
     claim = _Header[str](wire.CLAIM, str)
-    revision = _Header[int](wire.EDITION, int)
+    revision = _Header[int](wire.REVISION, int)
     merge = _Header[Merge](wire.MERGE, str)
     merged_into = _Header[str](wire.MERGED_INTO, str)
     # Batches.

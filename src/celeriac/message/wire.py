@@ -57,7 +57,7 @@ TAGS = "celeriac-tags"
 SCHEDULE = "celeriac-schedule"
 SLOT = "celeriac-slot"
 #: On a deferred task: the number of times that it has been deferred.
-HELD = "celeriac-held"
+DEFERRALS = "celeriac-held"
 #: On a deferred task that has crashed workers: its generation, its retries and the number of crashes.
 DEATHS = "x-celeriac-deaths"
 #: On the same: the id of the run that deferred it. This message can arrive before that run has removed its id.
@@ -67,9 +67,9 @@ KEY = "celeriac-key"
 #: On a published task under a limit: its position among the waiting tasks, in microseconds.
 PLACE = "x-celeriac-place"
 #: On a unique task: the uniqueness key, which duplicates share.
-EQUAL = "celeriac-equal"
+IDENTITY = "celeriac-equal"
 #: On a unique task: the message's revision number, or `KEPT` for a message that must wait.
-EDITION = "x-celeriac-edition"
+REVISION = "x-celeriac-edition"
 KEPT = -1
 #: On a unique or debounced task: the name of its claim, so that it does not depend on the current plan.
 CLAIM = "celeriac-claim"
@@ -123,11 +123,26 @@ CHILDREN = "x-celeriac-children"
 PREFIXES = ("celeriac-", "x-celeriac-")
 #: These describe one call. Its retries keep them, and no other task may inherit them.
 CALL_HEADERS = frozenset(
-    {KEY, EQUAL, CLAIM, MERGE, EDITION, TICKET, PLACE, RESERVED, HELD, BLOCKED, DEATHS, CALLS, ALONE, UNMET}
+    {
+        KEY,
+        IDENTITY,
+        CLAIM,
+        MERGE,
+        REVISION,
+        TICKET,
+        PLACE,
+        RESERVED,
+        DEFERRALS,
+        BLOCKED,
+        DEATHS,
+        CALLS,
+        ALONE,
+        UNMET,
+    }
     | {CALL, RETRIED, DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, WAS_DUE, CHILDREN}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
-COUNTERS = (PLACE, EDITION, GENERATION, HELD, DEATHS)
+COUNTERS = (PLACE, REVISION, GENERATION, DEFERRALS, DEATHS)
 #: A batch copies the headers of its first call, except for these.
 NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
     ("group", "group_index", "shadow", "compression"), (ONCE, SEALED, SIGNED, UNTIL, AFTER_IGNORED)
@@ -135,9 +150,9 @@ NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
 #: A replay copies the headers of its dead letter, except for these.
 NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, RESERVED, RETRIED})
 #: These differ between two sends of one task, but not between two deliveries of one message.
-PER_SEND = (GENERATION, HELD, SENT)
+PER_SEND = (GENERATION, DEFERRALS, SENT)
 #: The coordination store records the send of a message with one of these.
-FLOW_CONTROL = frozenset({KEY, PLACE, CLAIM, TICKET, AFTER, HELD})
+FLOW_CONTROL = frozenset({KEY, PLACE, CLAIM, TICKET, AFTER, DEFERRALS})
 #: The application sets these itself.
 SET_BY_APPLICATION = frozenset({TAGS})
 #: The body of a message with one of these cannot be searched.

@@ -168,7 +168,7 @@ def are_streams_used(context: FlowContext, max_age_s: float = 0.0) -> bool:
     if not marker.exists and time.monotonic() - marker.read_at >= max_age_s:
         try:
             marker.exists = (
-                context.steering.reader.get().read(context.names.document_key("streams")) is not None
+                context.overrides.reader.get().read(context.names.document_key("streams")) is not None
             )
         except CoordinationError:
             # A worker's event loop asks this, so it must not wait for the store's timeout with every task.

@@ -225,7 +225,7 @@ def _open_batch(run: RunContext) -> None:
 def _check_for_limits(run: RunContext) -> None:
     """Acquire limits for a task whose policy has none, if it is paused or its sender has given it some."""
     if not wire.lacks_flow_control(received_headers(run.request)) or (
-        run.flow is not None and run.flow.steering.find_pause_target_for_task(run.task.name, "") is not None
+        run.flow is not None and run.flow.overrides.find_pause_target_for_task(run.task.name, "") is not None
     ):
         _acquire_limits(run)
 
@@ -298,7 +298,7 @@ def wrap_task_run(task: BoundTask) -> None:
     def run_with_policy(*args: object, **kwargs: object) -> object:
         request = task.request
         runtime = None if request.called_directly else find_runtime(task.app)
-        flow = None if runtime is None else runtime.gate
+        flow = None if runtime is None else runtime.flow
         run = RunContext(task, request, task.policy or NO_POLICY, runtime, flow, args, kwargs)
         try:
             with run:  # Leaving it releases what the stages hold, such as permits.
@@ -359,7 +359,7 @@ def _run_stages_and_function(run: RunContext, function: Callable[..., object]) -
 def _prepare_successors(run: RunContext) -> None:
     """Record what the dependents, the next step and the callbacks of a successful task need."""
     request = run.request
-    if run.flow is not None and run.flow.steering.outcomes_are_tracked:
+    if run.flow is not None and run.flow.overrides.outcomes_are_tracked:
         _record_success(run, run.flow)
     if request.chain:
         request.celeriac_next_step = request.chain[-1]

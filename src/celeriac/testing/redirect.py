@@ -71,7 +71,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
     sink = LetterPublisher(app, plan.letters.queue)
     os.environ.update(environ)
     write_settings(app.conf, **settings)
-    attach_runtime(app, replaced(before, plan=plan, sink=sink, gate=create_flow_control(plan, app)))
+    attach_runtime(app, replaced(before, plan=plan, sink=sink, flow=create_flow_control(plan, app)))
     install_payload_store(app, plan)
     app.set_current()
     app.set_default()

@@ -132,7 +132,7 @@ BUGS = {
         ("equal-calls-of-two-tenants",),
     ),
     "dead-letter-not-awaited": Bug(
-        {"celeriac.flow.permits.ordering:LetterHolds.add": _release_instead_of_holding},
+        {"celeriac.flow.ordered.ordering:LetterHolds.add": _release_instead_of_holding},
         "ordered",
         ("ordered",),
     ),

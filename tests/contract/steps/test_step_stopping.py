@@ -46,7 +46,7 @@ def test_a_pause_parks_a_running_task_until_it_is_resumed(shop):
 
     @shop.task
     def load():
-        celeriac.step("first", lambda: [pauses.pause("task:load"), shop.flow.steering.refresh()])
+        celeriac.step("first", lambda: [pauses.pause("task:load"), shop.flow.overrides.refresh()])
         celeriac.step("second", shop.note, "second")
 
     result = load.delay()

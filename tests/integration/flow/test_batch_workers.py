@@ -243,7 +243,7 @@ def test_killed_senders_lose_and_duplicate_no_call(own_shop, eventually):
         return list(chain(*runs(shop, "-")))
 
     eventually(lambda: told <= set(ran()), within=100)
-    stores = app.celeriac.gate.store.permits
+    stores = app.celeriac.flow.store.permits
     eventually(
         lambda: not any(it.parked for it in stores.read_limit_usage(stores.active_limit_names("", 100))),
         within=60,

@@ -13,7 +13,7 @@ from celeriac.control.storage.moving import move_between_brokers, move_coordinat
 from celeriac.coordination.permits import ConcurrencyPermitRequest
 from celeriac.errors import BreakerOpen, NotNow
 from celeriac.flow import SharedBreaker
-from celeriac.flow.permits.ordering import DelayedTurns
+from celeriac.flow.ordered.ordering import DelayedTurns
 from celeriac.flow.throttling.charges import LimitPauses
 
 

@@ -175,10 +175,10 @@ def begin_schedule(shop):
 
 def interventions(shop):
     context = shop.flow.context
-    context.steering.refresh()
+    context.overrides.refresh()
     overrides = PauseAndOverrideStore(shop.plan.name, context.store).limit_overrides()
     schedule = ScheduleLedger(context.store, shop.plan.name).read("daily").entry
-    return list(context.steering.active_pauses()), list(overrides), schedule.paused_at is not None
+    return list(context.overrides.active_pauses()), list(overrides), schedule.paused_at is not None
 
 
 @pytest.mark.parametrize("has_new_beat", [False, True])

@@ -12,7 +12,7 @@ import pytest
 from applications.console import record
 from celeriac.console.charts import find_deploys
 from celeriac.control.fleet import workers
-from celeriac.control.policies.origins import describe_origin
+from celeriac.control.scheduling.origins import describe_origin
 from celeriac.plan import Plan, Records, Schedule
 from celeriac.records import Description, EventDetail, Run, RunEvent
 

@@ -76,7 +76,7 @@ def test_restored_letter_runs_after_its_successor_was_discarded(shop, has_steps)
     shop.work()
     operator = Operator(shop.app)
     operator.discard(operator.dead_letters()[0].id)
-    shop.flow.steering.refresh()
+    shop.flow.overrides.refresh()
 
     replay_from_backup(shop, letter)
 
@@ -88,10 +88,10 @@ def test_restored_letter_can_be_blocked_like_its_earlier_replay(shop):
     for runs, replay in enumerate([lambda: replay_newest(shop), lambda: replay_from_backup(shop, letter)], 2):
         replay()
         pause(shop.plan, lambda: shop.app, ["task:pay"])
-        shop.flow.steering.refresh()
+        shop.flow.overrides.refresh()
         shop.work(shop.blocked)
         resume(shop.plan, lambda: shop.app, ["task:pay"])
-        shop.flow.steering.refresh()
+        shop.flow.overrides.refresh()
         assert len(shop.work(lambda: not shop.blocked())) == runs
 
 

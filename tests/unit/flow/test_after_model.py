@@ -98,7 +98,7 @@ def test_each_task_is_sent_once_and_only_after_its_dependencies(
         else:
             ended[about] = what
             app.backend.store_result(f"{run}-{about}", None if what == "SUCCESS" else ValueError("no"), what)
-            app.celeriac.gate.outcomes.add_finished_task(f"{run}-{about}", what, has_result=True)
+            app.celeriac.flow.outcomes.add_finished_task(f"{run}-{about}", what, has_result=True)
         look()
         assert sent.items() <= expected().items()
     eventually(is_as_expected, within=30)

@@ -127,7 +127,7 @@ def test_a_delayed_call_waits_at_the_broker_first(app: Any) -> None:
     for _ in range(3):
         app.tasks["save"].apply_async((1,), countdown=3600)
     assert not take_all(app)
-    assert not app.celeriac.gate.store.permits.active_limit_names("", 10)
+    assert not app.celeriac.flow.store.permits.active_limit_names("", 10)
 
 
 def test_call_goes_to_its_queue_if_the_store_is_unavailable(
@@ -155,9 +155,9 @@ def test_a_batch_that_cannot_be_sent_now_is_left_to_a_worker(
         for number in range(4):
             app.tasks["save"].delay(number)
     assert not take_all(app)
-    app.celeriac.gate.publish_pending_batches_now()
+    app.celeriac.flow.publish_pending_batches_now()
     assert lists(app) == [[0, 1, 2]]
-    app.celeriac.gate.publish_pending_batches_now()
+    app.celeriac.flow.publish_pending_batches_now()
     assert lists(app) == [[3]]
 
 
@@ -168,21 +168,21 @@ def test_a_parked_call_is_not_also_published_if_building_its_batch_times_out(
     app = make(tmp_path, coordination=postgres_url, sending=Sending(deadline=timedelta(seconds=4)))
     has_returned = threading.Event()
     with app, monkeypatch.context() as patched:
-        assert app.celeriac.gate.store.permits.count_active_limits() == 0
+        assert app.celeriac.flow.store.permits.count_active_limits() == 0
         patched.setattr(BatchCollector, "build_full_batches", lambda *_: [] * has_returned.wait(60))
         try:
             call = app.tasks["save"].delay(1)
         finally:
             has_returned.set()
         # A machine that is too slow for the write itself sends the call to the broker instead.
-        is_parked = app.celeriac.gate.store.permits.find_parked_task(call.id) is not None
+        is_parked = app.celeriac.flow.store.permits.find_parked_task(call.id) is not None
         assert len(take_all(app)) + is_parked == 1
 
 
 def test_a_second_sweeper_leaves_the_next_call_to_wait_for_its_batch(
     app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    flow = app.celeriac.gate
+    flow = app.celeriac.flow
     app.tasks["save"].delay(1)
     (limit,) = flow.store.permits.active_limit_names(flow.context.names.prefix, 10)
     # The first sweeper had emptied the queue when the second one read it, and the call arrived just afterwards.
@@ -204,7 +204,7 @@ def test_expired_call_is_left_for_a_worker_to_revoke(app: Any) -> None:
     time.sleep(0.02)
     save.apply_async((2,), expires=100)
     save.apply_async((3,), expires=200)
-    app.celeriac.gate.publish_pending_batches_now()
+    app.celeriac.flow.publish_pending_batches_now()
     alone, batch = take_all(app)
     assert alone.headers["id"] == late.id
     assert batch.payload[0] == [[2, 3]]

@@ -80,7 +80,7 @@ def test_worker_learns_of_a_pause(virtual_time, make_shop, situation, within_s):
 @pytest.mark.parametrize("is_tracking", [True, False])
 def test_outcomes_loop_sleeps_until_the_next_task_ends(virtual_time, make_shop, has_result, is_tracking):
     flow = make_shop().flow
-    asked = flow.steering.plan_uses_task_dependencies = Mock(return_value=is_tracking)
+    asked = flow.overrides.plan_uses_task_dependencies = Mock(return_value=is_tracking)
     for task_id in ("first", "second"):
         flow.outcomes.add_finished_task(task_id, "SUCCESS", has_result=has_result)
         virtual_time.settle()

@@ -365,7 +365,7 @@ def test_tasks_that_cannot_run_do_not_use_up_a_shared_limit(make: MakeShop, caus
     shop.b.delay("other")
     if cause == "pause":
         PauseAndOverrideStore(shop.plan.name, shop.flow.store).pause("task:a")
-        shop.flow.steering.refresh()
+        shop.flow.overrides.refresh()
     assert shop.work() == (["other"] if cause == "pause" else [0, "other"])
 
 
@@ -542,12 +542,12 @@ def test_a_move_keeps_outcomes_that_nothing_awaits_and_keeps_recording_them(make
     old, new = make_pair()
     earlier = old.b.apply_async(("dependent",), after=[old.a.delay("predecessor")])
     old.work(earlier.ready)
-    old.flow.steering.refresh()
+    old.flow.overrides.refresh()
     first = old.a.apply_async(("first",), ignore_result=True)
     old.work()
     move(old, new)
-    new.flow.steering.refresh()
-    assert new.flow.steering.outcomes_are_tracked
+    new.flow.overrides.refresh()
+    assert new.flow.overrides.outcomes_are_tracked
     dependent = new.b.apply_async(("second",), after=[first])
     assert new.work(dependent.ready) == ["second"]
 
@@ -602,14 +602,14 @@ def test_a_repeated_move_does_not_undo_a_resume(make_pair) -> None:
 
 def test_a_repeated_move_does_not_restore_an_override_that_was_reset(make_pair) -> None:
     old, new = make_pair(ONE_AT_A_TIME)
-    old_steering, new_steering = (
+    old_overrides, new_overrides = (
         PauseAndOverrideStore(shop.plan.name, shop.flow.store) for shop in (old, new)
     )
-    old_steering.override_limit("a", LimitOverride(concurrency=5, instead_of=(1, None)))
+    old_overrides.override_limit("a", LimitOverride(concurrency=5, instead_of=(1, None)))
     move(old, new)
-    assert new_steering.override_limit("a", None)
+    assert new_overrides.override_limit("a", None)
     move(old, new)
-    assert new_steering.limit_overrides() == {}
+    assert new_overrides.limit_overrides() == {}
 
 
 @pytest.mark.slow
@@ -638,8 +638,8 @@ def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more
         stopped(),
     ):
         pass
-    old.flow.steering.refresh()
-    assert old.flow.steering.active_pauses() == {}
+    old.flow.overrides.refresh()
+    assert old.flow.overrides.active_pauses() == {}
     for number in range(3):
         old.a.delay(number)
     old.b.delay("plain")

@@ -306,7 +306,7 @@ def make_shop_that_has_used_after(make_shop: MakeShop) -> Shop:
     """Return an app whose outcomes are never reported in the background, as if it died after each task."""
     shop = make_shop()
     shop.b.apply_async(("never",), after=["unsent"])
-    shop.flow.steering.refresh()
+    shop.flow.overrides.refresh()
     shop.flow.outcomes.add_finished_task = Mock()
     return shop
 

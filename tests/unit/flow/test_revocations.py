@@ -81,7 +81,7 @@ def test_unavailable_store_is_not_asked_for_every_retry(
 
     monkeypatch.setattr("celeriac.flow.interventions.overrides.READ_EVERY_S", 0)
     monkeypatch.setattr("celeriac.flow.interventions.overrides._OUTAGE_PAUSE_S", 3600)
-    monkeypatch.setattr(context.steering.reader.get(), "read_many", refuse)
+    monkeypatch.setattr(context.overrides.reader.get(), "read_many", refuse)
     assert not any(has_stored_revocation(context, retry_of("nightly", 0)) for _ in range(3))
     assert len(reads) == 1
 
@@ -97,7 +97,7 @@ def test_only_the_kind_that_has_been_stored_is_looked_up(
     else:
         make_shop().app.control.revoke("nightly")
     context = make_shop().flow.context
-    reader = context.steering.reader.get()
+    reader = context.overrides.reader.get()
     monkeypatch.setattr(reader, "read", Mock(wraps=reader.read))
     assert read_ending(context, message) == ending
     assert has_stored_revocation(context, message) == (ending is None)

@@ -90,7 +90,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
     first = sync.delay(1)
     (message,) = take_all(app)
     runtime.sink.publish_dead_letter(message, reason="failed", queue="celery")
-    runtime.gate.unique.release_claim(TaskMessage(headers=message.headers), "failed")
+    runtime.flow.unique.release_claim(TaskMessage(headers=message.headers), "failed")
     other = sync.delay(1)
     assert other.id != first.id
     with closing(DeadLetterStore(runtime.plan.state, runtime.plan.folder)) as records:
@@ -100,7 +100,7 @@ def test_dead_letter_is_not_replayed_while_a_duplicate_is_active(app: Any) -> No
         with pytest.raises(LetterError, match="LETTER-030") as refused:
             replayer.replay(letter.id)
         assert other.id in refused.value.message
-        runtime.gate.unique.release_claim(TaskMessage(headers=take_all(app)[0].headers), "failed")
+        runtime.flow.unique.release_claim(TaskMessage(headers=take_all(app)[0].headers), "failed")
         replayer.replay(letter.id)
         replayer.close()
     assert sync.delay(1).id == first.id

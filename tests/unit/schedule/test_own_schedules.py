@@ -21,7 +21,7 @@ from celery.schedules import crontab
 from kombu.exceptions import OperationalError
 
 import celeriac
-from celeriac.control.policies.schedules import open_schedule_service
+from celeriac.control.scheduling.schedules import open_schedule_service
 from celeriac.coordination import ABSENT
 from celeriac.errors import ScheduleError
 from celeriac.plan import Beat, Plan, Schedule

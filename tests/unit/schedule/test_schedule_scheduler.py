@@ -15,7 +15,7 @@ from celery import Celery
 from celery.schedules import crontab, schedule
 
 import celeriac
-from celeriac.control.policies.schedules import open_schedule_service
+from celeriac.control.scheduling.schedules import open_schedule_service
 from celeriac.plan import Beat, Plan, Schedule
 from celeriac.schedule.reading import read_enabled_schedules
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER, Scheduler, scheduler_class

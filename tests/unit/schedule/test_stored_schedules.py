@@ -21,8 +21,8 @@ from celeriac import Schedule
 from celeriac.cli.metrics import read_schedule_states
 from celeriac.cli.schedule import set_schedule
 from celeriac.control.acting import ROLES, Actor, acting_as
-from celeriac.control.policies import schedules as service_module
-from celeriac.control.policies.schedules import ScheduleService
+from celeriac.control.scheduling import schedules as service_module
+from celeriac.control.scheduling.schedules import ScheduleService
 from celeriac.coordination import ABSENT
 from celeriac.coordination.sql.store import SqlCoordination
 from celeriac.doctor.release_checks.pending_work import check_release

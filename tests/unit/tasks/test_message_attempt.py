@@ -26,18 +26,18 @@ KINDS = {
     "new call": ({}, set()),
     "new call without a count": ({"retries": None}, set()),
     "parked by its sender": ({wire.KEY: "a", wire.PLACE: 1, wire.ONCE: wire.PARKED_ONCE + "1"}, set()),
-    "newer revision": ({wire.EDITION: 2}, set()),
+    "newer revision": ({wire.REVISION: 2}, set()),
     "replacement": ({"replaced_task_nesting": 1, wire.REPLACES: "key"}, set()),
     "moved": ({wire.MOVES: 1}, set()),
     "retry": ({"retries": 1}, RETRY),
     "uncounted retry": ({wire.RETRIED: 1}, RETRY),
     "retry after a step": ({"retries": 1, wire.RESUME: ["journal", 0, ""]}, RETRY),
-    "deferral": ({wire.HELD: 1}, DEFERRAL),
-    "deferral after a crash": ({wire.HELD: 1, wire.DEATHS: [0, 0, 1]}, DEFERRAL | {"may_have_run"}),
-    "deferral after a lost connection": ({wire.HELD: 1, wire.DEATHS: [0, 0, 0]}, DEFERRAL),
+    "deferral": ({wire.DEFERRALS: 1}, DEFERRAL),
+    "deferral after a crash": ({wire.DEFERRALS: 1, wire.DEATHS: [0, 0, 1]}, DEFERRAL | {"may_have_run"}),
+    "deferral after a lost connection": ({wire.DEFERRALS: 1, wire.DEATHS: [0, 0, 0]}, DEFERRAL),
     "postponed after a crash": ({wire.DEATHS: [0, 0, 1]}, {"may_have_run"}),
-    "deferred retry": ({"retries": 1, wire.HELD: 1}, RETRY | DEFERRAL),
-    "suspension": ({wire.HELD: 1, wire.RESUME: ["journal", 1, ""]}, SUSPENSION),
+    "deferred retry": ({"retries": 1, wire.DEFERRALS: 1}, RETRY | DEFERRAL),
+    "suspension": ({wire.DEFERRALS: 1, wire.RESUME: ["journal", 1, ""]}, SUSPENSION),
     "replay": ({wire.GENERATION: 1}, REPLAY),
     "retry of a replay": ({wire.GENERATION: 1, "retries": 1}, REPLAY | RETRY),
 }
@@ -54,7 +54,7 @@ def test_every_question_about_every_kind_of_message(kind):
 
 
 def test_an_uncounted_retry_starts_without_the_crashes_of_the_attempt_before():
-    message = TaskMessage(headers={"retries": 0, wire.HELD: 1})
+    message = TaskMessage(headers={"retries": 0, wire.DEFERRALS: 1})
     message.crashes = 2
     assert message.crashes == 2
     message.retried = 1
@@ -93,7 +93,7 @@ def test_the_messages_that_a_worker_sends_give_the_same_answers(make_shop, endin
 
 
 COUNTERS = {"retries", "retried", "deferrals", "suspensions"}
-COUNTER_HEADERS = {"HELD", "GENERATION", "RETRIED", "RESUME", "DEATHS"}
+COUNTER_HEADERS = {"DEFERRALS", "GENERATION", "RETRIED", "RESUME", "DEATHS"}
 
 
 def name_of(node: ast.expr) -> str:
@@ -141,7 +141,7 @@ def raw_reads(source: str) -> list[int]:
 
 def test_no_other_module_reads_the_counters():
     forms = (
-        "message.retries\nheaders.get('retries')\nwire.HELD in headers\n"
+        "message.retries\nheaders.get('retries')\nwire.DEFERRALS in headers\n"
         "not message.generation\nattempt.retries or other\nmessage.retried = attempt.retries"
     )
     assert raw_reads(forms) == [1, 2, 3, 4, 5]

@@ -155,7 +155,7 @@ def test_a_plain_task_has_fewer_stages_which_are_selected_once() -> None:
 @pytest.mark.parametrize("invalid", [None, {}, 1.5])
 def test_an_invalid_header_reads_as_missing(invalid: Any) -> None:
     message = TaskMessage(
-        headers=dict.fromkeys((wire.KEY, wire.EDITION, wire.AFTER, wire.CALLS, "id"), invalid)
+        headers=dict.fromkeys((wire.KEY, wire.REVISION, wire.AFTER, wire.CALLS, "id"), invalid)
     )
     assert (message.key, message.revision, message.after, message.calls, message.id) == (
         None,

@@ -77,7 +77,7 @@ def test_a_message_above_the_bound_is_refused_and_nothing_is_sent(app: Celery, w
 def test_follow_up_message_may_slightly_exceed_the_size_limit(app: Celery) -> None:
     app.tasks["shop.add"].apply_async((LARGE,), retries=1)
     replayed(app, LARGE, **{wire.GENERATION: 1})
-    replayed(app, LARGE, **{wire.HELD: 1})
+    replayed(app, LARGE, **{wire.DEFERRALS: 1})
     replayed(app, LARGE * 20, **{wire.DEATH: {}})
 
 

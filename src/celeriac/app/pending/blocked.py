@@ -26,8 +26,8 @@ from celeriac.flow.key_names import (
 from celeriac.flow.merging.claims import claim_document_key, decode_claim
 from celeriac.flow.merging.unique import claim_name_of_marker
 from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.ordered.ordering import OrderedKeys
 from celeriac.flow.permits.legacy import group_and_position_of_legacy_message
-from celeriac.flow.permits.ordering import OrderedKeys
 from celeriac.flow.waits.dependencies import dependency_wait_deadline, parse_dependency_header_item
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import was_deferred
@@ -52,7 +52,7 @@ class BlockedTaskStore(BlockedTasks):
         if not self._coordination_store_exists():
             return []
         names, permits, now = self._names, self._context.permits, self._context.clock.now()
-        self._context.steering.refresh()
+        self._context.overrides.refresh()
         counts: Counter[tuple[str, BlockedReason]] = Counter()
         due: Counter[tuple[str, BlockedReason]] = Counter()
         wait_starts_us: dict[tuple[str, BlockedReason], list[int]] = defaultdict(list)
@@ -125,8 +125,8 @@ class BlockedTaskStore(BlockedTasks):
             )
             return replace(pending, capacity=usage.capacity, holders=holders, has_own_limit=has_own_limit)
         if kind == "paused":
-            self._context.steering.refresh()
-            pause = self._context.steering.active_pauses().get(subject)
+            self._context.overrides.refresh()
+            pause = self._context.overrides.active_pauses().get(subject)
             return replace(pending, due_at=pause.until if pause else None)
         batch = self._context.policy_for_task(task.message.name).batch
         if kind == "batch" and batch is not None and (first := permits.first_parked_messages(limit, 1)):
@@ -203,7 +203,7 @@ class BlockedTaskStore(BlockedTasks):
     def _count_releasable_in_group(self, group: ParkedTaskGroup, parked: int, age_s: float) -> int:
         """Return how many runs a sweep would release from a group of batch calls or paused tasks."""
         if group.kind == "paused":
-            return 0 if group.family in self._context.steering.active_pauses() else parked
+            return 0 if group.family in self._context.overrides.active_pauses() else parked
         if group.kind != "batch":
             return 0
         batch = self._context.policy_for_task(group.family).batch

@@ -33,7 +33,7 @@ def _coordination_chores(app: Celery) -> Iterator[Chore]:
     context = flow.context
 
     def delete_expired() -> bool:
-        return context.steering.reader.get().may_have_expired_rows() and context.store.delete_expired()
+        return context.overrides.reader.get().may_have_expired_rows() and context.store.delete_expired()
 
     yield Chore("coordination rows", delete_expired)
     yield Chore("streams", lambda: are_streams_used(context) and context.store.streams.delete_expired())

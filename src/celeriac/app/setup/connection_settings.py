@@ -92,7 +92,7 @@ class BrokerSettingsDeriver:
 
     def _attach_plan(self, plan: Plan) -> None:
         app, self.plan = self._app, plan
-        attach_runtime(app, replace(runtime_of(app), plan=plan, gate=create_flow_control(plan, app)))
+        attach_runtime(app, replace(runtime_of(app), plan=plan, flow=create_flow_control(plan, app)))
 
     def _follow_app_urls(self, before: Plan) -> None:
         """Make the runtime use the broker and the result backend that the app sets itself."""

@@ -46,7 +46,6 @@ from celeriac.compat.sending import ROUTER_SETTING, use_plan_router
 from celeriac.deadletters import LetterPublisher
 from celeriac.errors import AppError, SecurityError
 from celeriac.events import emit
-from celeriac.flow import FlowControl
 from celeriac.message.validation import install_size_limited_decompressors
 from celeriac.observe import observe
 from celeriac.payloads import install_payload_store
@@ -58,7 +57,7 @@ from celeriac.plan import (
 )
 from celeriac.plan.brokers import make_sqlite_url_absolute
 from celeriac.publish.amqp import AMQP, drain_spool_when_worker_is_ready
-from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, plan_with_only_policies
+from celeriac.runtime import POLICIES_SETTING, Runtime, attach_runtime, flow_of, plan_with_only_policies
 from celeriac.security import install_message_guard
 from celeriac.tasks.errbacks import apply_policies_to_errbacks
 from celeriac.tasks.large_calls import load_calls_before_run
@@ -131,8 +130,8 @@ def _reject_unknown_celery_settings(names: Iterable[str], at: str) -> None:
 
 
 def _preload_flow_control_store_driver(sender: Any, **_: Any) -> None:
-    flow_control = getattr(getattr(sender.app, "celeriac", None), "gate", None)
-    if isinstance(flow_control, FlowControl):
+    flow_control = flow_of(sender.app)
+    if flow_control is not None:
         flow_control.preload_store_driver()
 
 

@@ -15,7 +15,7 @@ from celeriac.console.pages import metrics
 from celeriac.console.problems import MAX_CARDS, Problem, problems_from_incidents
 from celeriac.console.reads import Faults
 from celeriac.control.broker import QueueReport
-from celeriac.control.policies.schedules import ScheduleReport
+from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor import DoctorReport, Finding, Incident
 from celeriac.message.user_data import Masked, Public
 from celeriac.transports.admin import DELAYED

@@ -20,7 +20,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.interventions.revocations import store_revocations
 from celeriac.flow.messages import permit_ticket_of_task_id
-from celeriac.flow.permits.ordering import HeldKeys, OrderedKeys
+from celeriac.flow.ordered.ordering import HeldKeys, OrderedKeys
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from celeriac.control.explaining.results import BackendResult
-from celeriac.flow.permits.ordering import KeyWait
+from celeriac.flow.ordered.ordering import KeyWait
 from celeriac.pending import PendingTask
 from celeriac.pending.states import state_word
 from celeriac.redaction import shell_quote

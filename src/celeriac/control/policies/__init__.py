@@ -1,1 +1,1 @@
-"""Inspecting and overriding the plan's limits, circuit breakers and schedules, and pausing work."""
+"""Inspecting and overriding the plan's limits and circuit breakers, and pausing work."""

@@ -27,8 +27,8 @@ from celeriac.flow.interventions.overrides import (
 )
 from celeriac.flow.key_names import RATE_KINDS, Kind, is_digest
 from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.ordered.ordering import KeyWait, OrderedKeys, list_permit_queues
 from celeriac.flow.permits.leases import key_of_run
-from celeriac.flow.permits.ordering import KeyWait, OrderedKeys, list_permit_queues
 from celeriac.flow.throttling.charges import LimitPauses
 from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.user_data import Public
@@ -509,7 +509,7 @@ class _UsageReader:
             return _ORDERED_WAITS[counts.first_call.cause]
         if not report.waiting:
             return None
-        is_paused = self._context.steering.find_pause_target_for_task(report.name, report.key or "")
+        is_paused = self._context.overrides.find_pause_target_for_task(report.name, report.key or "")
         if is_paused or report.paused_s:
             return "the end of a pause"
         if counts.for_rate:

@@ -126,7 +126,7 @@ def override_limit(
             time.sleep(READ_EVERY_S * 1.2)
             app = load()
             flow = get_flow_control(app)
-            flow.steering.refresh()
+            flow.overrides.refresh()
             _apply_concurrency(flow, name, settings, overrides, own_key)
             if not changes_rate:
                 return None

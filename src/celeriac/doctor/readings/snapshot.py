@@ -19,8 +19,8 @@ from celeriac.control.fleet import processes
 from celeriac.control.listing import chords, dead_parts
 from celeriac.control.listing.failures import RECENT_FAILURES
 from celeriac.control.policies import breakers
-from celeriac.control.policies.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.runs import History
+from celeriac.control.scheduling.schedules import ScheduleReport, open_schedule_service
 from celeriac.control.storage import outbox, probing, spool
 from celeriac.control.storage.probing import CONNECT_TIMEOUT_S, first_line_of_error
 from celeriac.coordination import open_document_reader, tables_exist

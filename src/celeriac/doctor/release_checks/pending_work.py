@@ -20,7 +20,7 @@ from celeriac.app.deployment.releases import Release, read_releases, sqlite_file
 from celeriac.app.deployment.store_locations import FormerStore, StoreLocations
 from celeriac.app.pending import PendingTasks
 from celeriac.app.pending.broker import BrokerPendingStore
-from celeriac.control.policies.schedules import open_schedule_service
+from celeriac.control.scheduling.schedules import open_schedule_service
 from celeriac.control.storage.probing import first_line_of_error
 from celeriac.coordination import tables_exist
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message
-from celeriac.flow.permits.lines import Member
+from celeriac.flow.ordered.lines import Member
 
 
 class OrderChange(NamedTuple):

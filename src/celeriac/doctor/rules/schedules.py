@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 
-from celeriac.control.policies.schedules import ScheduleReport
+from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor.finding import (
     PATIENCE_S,
     CallQuery,

@@ -24,7 +24,7 @@ from celeriac.doctor.readings.backlogs import longest_block_s
 from celeriac.doctor.readings.floods import Flood
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.flow.key_names import StoreKeyNames
-from celeriac.flow.permits.ordering import HeldKeyGroup
+from celeriac.flow.ordered.ordering import HeldKeyGroup
 from celeriac.pending import BlockedReason
 from celeriac.plan import policy_for
 from celeriac.records import LetterCount

@@ -33,8 +33,8 @@ from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.merging.claims import DeferredDuplicateCall, UniquenessClaim, UniquenessClaimStore
 from celeriac.flow.merging.unique import iter_claims, waiting_duplicate_marker
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
+from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.flow.permits.dispatcher import reservation_ttl
-from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.waits.dependencies import (
     OUTCOME_TTL,
@@ -132,14 +132,14 @@ def pause_limited_tasks_during_export(
     if not limited or not has_workers() or is_same_store(source, target):
         yield False
         return
-    source.steering.refresh()
+    source.overrides.refresh()
     overrides = PauseAndOverrideStore(source.plan.name, source.store)
-    paused = [name for name in limited if name not in source.steering.active_pauses()]
+    paused = [name for name in limited if name not in source.overrides.active_pauses()]
     try:
         for name in paused:
             overrides.pause(name, time.time() + timeout_s + _MAX_PAUSE_S)
-        source.steering.refresh()
-        for name, pause in source.steering.active_pauses().items():
+        source.overrides.refresh()
+        for name, pause in source.overrides.active_pauses().items():
             if name in paused:
                 mark_as_copied(target, name, pause)
         time.sleep(_PAUSE_PROPAGATION_S)

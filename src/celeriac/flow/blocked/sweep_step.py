@@ -42,7 +42,7 @@ class SweepStep(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Start sweeping."""
-        flow = runtime_of(self._app).gate
+        flow = runtime_of(self._app).flow
         if flow is None:
             return
         if (wait := flow.batches.shortest_batch_wait()) is not None:

@@ -32,11 +32,11 @@ from celeriac.flow.key_names import PERMIT_KINDS
 from celeriac.flow.merging.batches import BatchCollector
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message
+from celeriac.flow.ordered.endings import OrderedCallEndings
+from celeriac.flow.ordered.lines import Member, line_of_subject
+from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
-from celeriac.flow.permits.endings import OrderedCallEndings
 from celeriac.flow.permits.legacy import CLAIMS_MARKED, group_and_position_of_legacy_message
-from celeriac.flow.permits.lines import Member, line_of_subject
-from celeriac.flow.permits.ordering import LetterHolds
 from celeriac.flow.permits.worker_limits import announce_worker_limits
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.waits.dependencies import TaskDependencyTracker, dependency_wait_deadline
@@ -160,7 +160,7 @@ class BlockedTaskSweeper:
         self._is_store_used = (
             self._is_store_used
             or any(map(policy_has_flow_control, context.registered_task_policies().values()))
-            or context.steering.reader.get().may_have_permit_queues()
+            or context.overrides.reader.get().may_have_permit_queues()
         )
         return self._is_store_used
 
@@ -185,8 +185,8 @@ class BlockedTaskSweeper:
         self._undeclared_groups = [
             label for label in labels if self._is_undeclared_limit(*names.parse_group_label(label)[:2])
         ]
-        context.steering.refresh()
-        for target in context.steering.ended_pause_targets():
+        context.overrides.refresh()
+        for target in context.overrides.ended_pause_targets():
             self._dispatcher.release_all_parked_tasks(names.permit_queue_name("paused", target))
             PauseAndOverrideStore(context.plan.name, context.store).remove_ended_pause(target)
         self._index_unlisted_duplicate_calls()
@@ -295,10 +295,10 @@ class BlockedTaskSweeper:
                 return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
             return _SweepResult(self._batches.build_due_batches(due.limit))
         if kind == "paused":
-            self._context.steering.refresh()
+            self._context.overrides.refresh()
             in_force = {
                 self._names.permit_queue_name("paused", target)
-                for target in self._context.steering.active_pauses()
+                for target in self._context.overrides.active_pauses()
             }
             return _SweepResult(
                 [] if due.limit in in_force else permits.release_next_parked_tasks(due.limit, UNLIMITED)
@@ -334,7 +334,7 @@ class BlockedTaskSweeper:
         if due.overdue_s is None:
             delay = min(max(self._oldest_parked_task_age(due) / 4, RESEND_AFTER), _MAX_DELAY)
             return self._result_with_postponed_sweep(delay)._replace(handoffs=dispatch())
-        is_paused = f"queue:{queue}" in self._context.steering.active_pauses()
+        is_paused = f"queue:{queue}" in self._context.overrides.active_pauses()
         is_late = is_paused or (queue and due.overdue_s < _LOST_AFTER_S and queue_length(queue) != 0)
         if is_late:
             return self._result_with_postponed_sweep(

@@ -36,7 +36,7 @@ def copy_pauses(source: FlowContext, target: FlowContext) -> None:
     for name, pause in _uncopied(pauses, target).items():
         new.pause(name, pause.until and pause.until - source.clock.offset_s())
         mark_as_copied(target, name, pause)
-    target.steering.refresh()
+    target.overrides.refresh()
 
 
 def copy_overrides(source: FlowContext, target: FlowContext) -> None:
@@ -51,7 +51,7 @@ def copy_overrides(source: FlowContext, target: FlowContext) -> None:
         if name not in new.limit_overrides():
             new.override_limit(name, change)
         mark_as_copied(target, name, change)
-    target.steering.refresh()
+    target.overrides.refresh()
 
 
 def mark_as_copied(target: FlowContext, name: str, item: Pause | LimitOverride) -> None:
@@ -81,8 +81,8 @@ def _uncopied(items: Mapping[str, Item], target: FlowContext | None) -> dict[str
 
 
 def _read_pauses(context: FlowContext) -> Mapping[str, Pause]:
-    context.steering.refresh()
-    return context.steering.active_pauses()
+    context.overrides.refresh()
+    return context.overrides.active_pauses()
 
 
 def _store_of(context: FlowContext) -> PauseAndOverrideStore:

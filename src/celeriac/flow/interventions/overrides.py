@@ -31,7 +31,7 @@ _MAX_WRITE_ATTEMPTS = 20
 READ_EVERY_S = 1.0
 #: How long a process does not look for revocations after a read has failed.
 _OUTAGE_PAUSE_S = 15.0
-_IS_FROZEN = ContextVar("celeriac-steering-frozen", default=False)
+_IS_FROZEN = ContextVar("celeriac-overrides-frozen", default=False)
 Kind = Literal["queue", "task", "key"]
 KINDS: tuple[Kind, ...] = ("queue", "task", "key")
 

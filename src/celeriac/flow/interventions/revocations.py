@@ -87,7 +87,7 @@ def read_ending(context: FlowContext, message: TaskMessage) -> Ending | None:
         and message.call is not None
     ):
         with suppress(CeleriacError):
-            return _ENDINGS.get(context.steering.reader.get().read(_ending_key(message)))
+            return _ENDINGS.get(context.overrides.reader.get().read(_ending_key(message)))
     return None
 
 
@@ -106,7 +106,7 @@ def is_revoked_since(context: FlowContext, task_id: str, since: float) -> bool:
     """Return whether a task was revoked after a time in epoch seconds. During an outage, assume that it was not."""
     if _has_announcement_since(context, _REVOCATION, since):
         with suppress(CeleriacError, ValueError):
-            revoked_at = context.steering.reader.get().read(_key_of(task_id))
+            revoked_at = context.overrides.reader.get().read(_key_of(task_id))
             return revoked_at is not None and since < int(revoked_at)
     return False
 
@@ -117,7 +117,7 @@ def _earliest_revocation_of(message: TaskMessage) -> float:
 
 def _has_announcement_since(context: FlowContext, kind: _Kind, since: float) -> bool:
     key = kind.announcement_key(context.plan.name)
-    return context.steering.has_announcement(key, expiring_after=since + kind.ttl.total_seconds())
+    return context.overrides.has_announcement(key, expiring_after=since + kind.ttl.total_seconds())
 
 
 def _read(context: FlowContext, keys: Sequence[str]) -> dict[str, bytes]:

@@ -386,7 +386,7 @@ class UniqueTaskCoordinator:
             and claim.is_sent
         ):
             return False
-        if f"queue:{claim.queue}" in self._context.steering.active_pauses() and claim.is_sent:
+        if f"queue:{claim.queue}" in self._context.overrides.active_pauses() and claim.is_sent:
             return False
         return late_s > _LOST_S or not claim.queue or self._context.queue_length(claim.queue) == 0
 

@@ -106,7 +106,7 @@ class _ScriptRoute(DirectRoute):
 
     def release(self, permits: Sequence[Permit], reserve_for: timedelta) -> list[ParkedMessage]:
         # Only a hand-off checks whether its task is paused.
-        if self._ready_lists and not self._context.steering.has_pauses():
+        if self._ready_lists and not self._context.overrides.has_pauses():
             return self._permits.release_and_publish(permits, reserve_for, self._ready_lists)
         return self._permits.release(*permits, reserve_for=reserve_for)
 
@@ -165,7 +165,7 @@ class _TransactionRoute(DirectRoute):
 
         queues: set[str] = set()
         # Reading the pauses during the transaction would need a second connection.
-        with self._context.steering.frozen():
+        with self._context.overrides.frozen():
             handoffs = self._permits.release_and_publish(permits, reserve_for, publish)
         self._driver.notify_consumers(self._connection, queues)
         return handoffs

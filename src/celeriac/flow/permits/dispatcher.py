@@ -41,8 +41,8 @@ from celeriac.flow.messages import (
     ticket_of,
     with_deduplication_key,
 )
+from celeriac.flow.ordered.ordering import DelayedTurns
 from celeriac.flow.permits.direct import DirectRoute, find_direct_route
-from celeriac.flow.permits.ordering import DelayedTurns
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
@@ -253,7 +253,7 @@ class PermitDispatcher:
         if message.key is None:
             return
         policy = self._context.policy_for_task(message.name)
-        with self._context.steering.frozen(is_refreshed=False):
+        with self._context.overrides.frozen(is_refreshed=False):
             for limit in self._rules.concurrency_limits_for(policy, message.name, message.key):
                 message.add_reservations(limit.name)
 

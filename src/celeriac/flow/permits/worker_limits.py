@@ -50,7 +50,7 @@ def announce_worker_limits(context: FlowContext, families: Collection[str]) -> D
 def is_any_worker_sweeping_store(context: FlowContext) -> bool:
     """Return whether a worker is sweeping this process's coordination store."""
     with suppress(CoordinationError):
-        reader = context.steering.reader.get()
+        reader = context.overrides.reader.get()
         value = reader.read(context.names.document_key("declared"))
         return _ANY_WORKER in _unexpired_declarations(value, reader.clock.now())
     return False

@@ -48,7 +48,7 @@ class TaskOutcomeRecorder:
         self, context: FlowContext, dependencies: TaskDependencyTracker, dispatcher: PermitDispatcher
     ) -> None:
         self._context = context
-        self._overrides = context.steering
+        self._overrides = context.overrides
         self._dependencies = dependencies
         self._dispatcher = dispatcher
         self._unreported: deque[_TaskOutcome] = deque(maxlen=_MAX_REMEMBERED)

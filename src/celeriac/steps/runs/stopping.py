@@ -80,7 +80,7 @@ class Stopper:
             return new_suspension("crash", "it has made progress since its worker crashed")
         if SLOT.is_worker_draining:
             return new_suspension("shutdown", "its worker is shutting down")
-        pause = self._session.flow.steering.find_pause_target_for_task(
+        pause = self._session.flow.overrides.find_pause_target_for_task(
             self._session.task_name, self._session.message.key or "", self._queue
         )
         if pause is None:

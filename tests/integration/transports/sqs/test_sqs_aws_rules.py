@@ -110,7 +110,7 @@ def test_repeated_send_has_the_same_deduplication_id_and_attributes() -> None:
     message = {"properties": {"message_attributes": ATTRIBUTES}}
     assert request(message) == request(message)
     assert request({"properties": {}}) != request({"properties": {}})
-    debounced = {"headers": {wire.EQUAL: "same"}, "properties": {"MessageDeduplicationId": "d"}}
+    debounced = {"headers": {wire.IDENTITY: "same"}, "properties": {"MessageDeduplicationId": "d"}}
     assert request(debounced)["MessageDeduplicationId"] != "d"
 
 

@@ -6,7 +6,7 @@ import time
 from contextlib import closing, nullcontext
 from datetime import datetime
 
-from celeriac.control.policies.schedules import ScheduleService
+from celeriac.control.scheduling.schedules import ScheduleService
 from celeriac.onboarding.tutorial.session import TutorialSession
 
 #: The step waits for this many occurrences if they are due within _SOON_S. Otherwise it runs the schedule manually.

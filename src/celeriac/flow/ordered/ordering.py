@@ -23,7 +23,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import Kind
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id, ticket_of
-from celeriac.flow.permits.lines import line_of_subject
+from celeriac.flow.ordered.lines import line_of_subject
 from celeriac.message import TaskMessage
 from celeriac.pending.store import WaitCause
 from celeriac.redaction import shell_quote
@@ -203,7 +203,7 @@ class LetterHolds:
 
     def read(self) -> list[LetterHold]:
         """Return the list, without creating the store."""
-        if not self._context.steering.reader.get().may_have_permit_queues():
+        if not self._context.overrides.reader.get().may_have_permit_queues():
             return []
         entries = self._context.permits.running_and_reserved_tickets(self._list)
         return [LetterHold(*entry.split(" ", 2)) for entry in entries]
@@ -294,7 +294,7 @@ class OrderedKeys:
 
     def find_held_keys(self) -> HeldKeys:
         """Count the keys that are standing still, and describe some of them, without creating the store."""
-        if not self._context.steering.reader.get().may_have_permit_queues():
+        if not self._context.overrides.reader.get().may_have_permit_queues():
             return HeldKeys()
         permits = self._context.permits
         lines = self._lines_with_waiting_calls()

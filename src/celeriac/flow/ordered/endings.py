@@ -19,8 +19,8 @@ from celeriac.coordination.permits import Permit, PermitHolder, task_id_of_ticke
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.messages import permit_ticket_of_task_id, ticket_of
+from celeriac.flow.ordered.ordering import DelayedTurns, LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
-from celeriac.flow.permits.ordering import DelayedTurns, LetterHolds
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.message import TaskMessage
@@ -123,7 +123,7 @@ def note_discarded_calls(context: FlowContext, messages: Sequence[TaskMessage]) 
     A worker that does not know a task lists no hold for its letter, although the call may still have its turn.
     """
     limited = [message for message in messages if message.key is not None]
-    if not (limited and context.steering.reader.get().may_have_permit_queues()):
+    if not (limited and context.overrides.reader.get().may_have_permit_queues()):
         return
     context.lines.load()
     for message in limited:

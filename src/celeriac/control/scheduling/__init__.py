@@ -1,0 +1,1 @@
+"""Inspecting and changing schedules, and finding their past occurrences."""
