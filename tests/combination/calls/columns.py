@@ -262,7 +262,12 @@ def judge_unique(evidence: Evidence) -> Outcome | None:
 
 def judge_batch(evidence: Evidence) -> Outcome | None:
     sizes = tuple(start["items"] for start in evidence.events("start"))
-    return {(2,): Outcome.APPLIES, (1, 1): Outcome.IGNORED}.get(sizes)
+    # On RabbitMQ and SQS, a batch is sent twice if its publisher stalls.
+    if set(sizes) == {2}:
+        return Outcome.APPLIES
+    if sizes == (1, 1):
+        return Outcome.IGNORED
+    return None
 
 
 def judge_length(evidence: Evidence) -> Outcome | None:
