@@ -185,7 +185,9 @@ class WaitingBackend(Backend, SyncBackendMixin):
             for task_id, meta in self._find_finished_tasks(earlier)
             if meta["status"] in states.PROPAGATE_STATES
         }
-        for task_id in sorted(waiting) if failed else ():
+        if not failed:
+            return found
+        for task_id in sorted(waiting):
             cause = next((other_id for other_id in predecessors[task_id] if other_id in failed), None)
             if cause is not None:
                 found.append((task_id, failed[cause]))

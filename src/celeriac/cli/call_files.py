@@ -515,10 +515,13 @@ class CallFile:
             if symbols:
                 self.note(f"{parameter.name} is sent without the symbol {symbols.pop()}")
         marks = [self.decimal] if self.decimal else notations.decimal_marks(list(texts.values())) or ["."]
-        for line, text in texts.items() if len(marks) > 1 else ():
-            if re.fullmatch(r"[+-]?[0-9]+,[0-9]+" if prefers_point else r"[+-]?[0-9]+[.,][0-9]+", text):
-                problem = f'"{text}" could have a decimal mark or a thousands separator'
-                raise self._malformed(problem, line, "name the decimal mark: add --decimal . or --decimal ,")
+        if len(marks) > 1:
+            for line, text in texts.items():
+                if re.fullmatch(r"[+-]?[0-9]+,[0-9]+" if prefers_point else r"[+-]?[0-9]+[.,][0-9]+", text):
+                    problem = f'"{text}" could have a decimal mark or a thousands separator'
+                    raise self._malformed(
+                        problem, line, "name the decimal mark: add --decimal . or --decimal ,"
+                    )
         # "100 200" could be two ids.
         keeps_spaces = not (takes_amounts or self.decimal)
         return marks[0], {
@@ -534,7 +537,9 @@ class CallFile:
         formats = [self.date_format] if self.date_format else notations.date_formats(list(texts.values()))
         dates = {line: notations.to_iso(text, formats[0]) for line, text in texts.items()}
         # Many formats remain only if none is needed, or if none fits.
-        for line, text in texts.items() if len(formats) == 2 else ():
+        if len(formats) != 2:
+            return dates
+        for line, text in texts.items():
             if dates[line] != notations.to_iso(text, formats[1]):
                 problem = f'"{_shown(text)}" could start with the day or with the month'
                 raise self._malformed(

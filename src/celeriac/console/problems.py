@@ -138,10 +138,9 @@ def problems_from_incidents(
 def problems_about(context: ConsoleContext, actor: Actor, subject: Subject) -> list[Problem]:
     """Return the incidents that involve a queue or a worker, if the health checks respond quickly."""
     report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S).value
+    all_incidents = report.incidents if report else ()
     incidents = tuple(
-        each
-        for each in (report.incidents if report else ())
-        if any(it.subject == subject for it in (each.cause, *each.related))
+        each for each in all_incidents if any(it.subject == subject for it in (each.cause, *each.related))
     )
     visible = context.privacy_rules_for(actor).visible(incidents)
     return problems_from_incidents(context, actor, visible, max_charts=0)
@@ -284,9 +283,11 @@ def _only_failure_group(context: ConsoleContext, subject: Subject) -> FailureSum
     if subject.kind not in ("failure", "dead-letters"):
         return None
     faults = reads.read_dead_letters_grouped_by_error(context).value
+    if not faults:
+        return None
     groups = [
         fault
-        for fault in (faults.faults if faults else ())
+        for fault in faults.faults
         if subject.name in ((fault.id,) if subject.kind == "failure" else ("", fault.task))
     ]
     return groups[0] if len(groups) == 1 else None

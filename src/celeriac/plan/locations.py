@@ -143,7 +143,8 @@ class PlanFileLocations:
         # For an exact match, prefer the environment's override. For a missing key, prefer the base plan's table.
         environments = dict.fromkeys((self._environment, None))
         for length in range(len(path), 0, -1):
-            for environment in environments if length == len(path) else reversed(environments):
+            preferred = environments if length == len(path) else reversed(environments)
+            for environment in preferred:
                 line = self._line_numbers_by_key_path.get(
                     self._layout.to_toml_key_path(path[:length], environment)
                 )

@@ -38,7 +38,8 @@ def find_traps(app: Celery) -> list[PlanError]:
 
 def warn_of_traps(app: Celery, *, is_beat: bool = False) -> None:
     """Log the warnings in a starting worker or beat. A beat deletes expired results, even if the plan has none."""
-    for warning in _find_late_handlers(app) if is_beat else find_traps(app):
+    warnings = _find_late_handlers(app) if is_beat else find_traps(app)
+    for warning in warnings:
         emit("app", "app.misconfigured", problem=warning)
 
 

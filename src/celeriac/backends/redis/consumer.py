@@ -229,7 +229,9 @@ class ResultConsumer(redis_results.ResultConsumer):
 
     def _fail_group_after_failed_task(self, group: Any) -> None:
         for meta in map(self.backend.get_task_meta, predecessor_ids(group)):
-            for member in group.results if meta["status"] in states.PROPAGATE_STATES else ():
+            if meta["status"] not in states.PROPAGATE_STATES:
+                continue
+            for member in group.results:
                 if not member.ready():
                     self.on_state_change(failure := {**meta, "task_id": member.id}, None)
                     self._resolve_awaited(failure)

@@ -262,8 +262,9 @@ def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Wo
             if live is not None:
                 states = {live if state == NOT_SENT else state: count for state, count in node.states.items()}
                 nodes[node.number] = replace(node, states=states)
-        for group_id in groups if pending.broker.admin.is_searchable else ():
-            _add_queued_group_members(pending, group_id, nodes)
+        if pending.broker.admin.is_searchable:
+            for group_id in groups:
+                _add_queued_group_members(pending, group_id, nodes)
     chords = [] if plan.observing else [find_lost_chord(plan, app, group_id) for group_id in groups]
     return replace(
         recorded,

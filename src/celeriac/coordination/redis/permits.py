@@ -316,13 +316,14 @@ class RedisPermitStore:
                 yield from self._load_parked_messages(self._iter_group(group))
             return
         for names in _split_into_chunks(self._limit_names(prefix)):
-            yield from self._load_parked_messages(
-                (name, ticket.decode())
-                for name, first in zip(
-                    names, self._run_permit_script("tickets", names, _SHORT_QUEUE), strict=True
-                )
-                for ticket in (first if len(first) <= _SHORT_QUEUE else self._iter_tickets(name))
-            )
+            yield from self._load_parked_messages(self._iter_tickets_of_each(names))
+
+    def _iter_tickets_of_each(self, names: Sequence[str]) -> Iterator[tuple[str, str]]:
+        """Yield each limit's name with each of its tickets. All short queues are read with one request."""
+        for name, first in zip(names, self._run_permit_script("tickets", names, _SHORT_QUEUE), strict=True):
+            tickets = first if len(first) <= _SHORT_QUEUE else self._iter_tickets(name)
+            for ticket in tickets:
+                yield name, ticket.decode()
 
     def _is_index_complete(self, prefix: str) -> bool:
         return bool(self._run_permit_script("summarize", [], prefix, 0)[0])

@@ -380,10 +380,11 @@ def apply_limit_overrides(
     """Return the plan's concurrency and rate, changed by the limit's override and then by the key's."""
     planned = (declared.concurrency, declared.rate)
     concurrency, rate = planned
-    for override_name in (name, key_override_name(name, key)) if overrides else ():
-        if (change := overrides.get(override_name)) is not None and change.instead_of == planned:
-            concurrency = change.concurrency or concurrency
-            rate = change.rate or rate
+    if overrides:
+        for override_name in (name, key_override_name(name, key)):
+            if (change := overrides.get(override_name)) is not None and change.instead_of == planned:
+                concurrency = change.concurrency or concurrency
+                rate = change.rate or rate
     # An override may be older than `ordered`.
     return 1 if isinstance(declared, Policy) and declared.ordered else concurrency, rate
 

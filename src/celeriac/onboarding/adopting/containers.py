@@ -230,9 +230,10 @@ def _read_kustomization(path: Path, document: Any, load: _Loader) -> Iterator[_D
         if not target and "path" in entry:
             continue  # The file names its workload, and is read like any other manifest.
         owner = f"workload/(?:{target.get('name', '.*')})"
-        for patch in (
+        patches = (
             load(path.parent / entry["path"]) if "path" in entry else YAML().load_all(str(entry["patch"]))
-        ):
+        )
+        for patch in patches:
             if isinstance(patch, list):
                 yield _Definition(path=path, line=line, owner=owner, service=_read_json_patch(patch))
             elif patch:
