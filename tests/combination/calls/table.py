@@ -294,12 +294,6 @@ CHANGES = {
             Outcome.ONE_KEY,
             "`key` could not find a Django task's positional argument, so all calls shared one limit.",
         ),
-        Cells(
-            ("replay",),
-            ("unique",),
-            Outcome.SERIALIZED,
-            "An equal call was not merged into a running replay.",
-        ),
     ),
     "0.5.0": (
         *_WRONG_UNTIL_0_6,
