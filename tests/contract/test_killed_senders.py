@@ -8,6 +8,7 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -15,6 +16,7 @@ from applications.inline_shop import Shop
 from celeriac import Policy
 from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.errors import CoordinationUnavailable
+from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.plan import SharedLimit
 from celeriac.publish.admission import Publication
 from faults.failing import failing
@@ -40,10 +42,14 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Shop]:
 
 
 def pass_time(shop: Shop, seconds: int) -> None:
+    pass_time_without_sweep(shop, seconds)
+    shop.flow.sweeper.sweep_due_limits()
+
+
+def pass_time_without_sweep(shop: Shop, seconds: int) -> None:
     with shop.flow.store._write_transaction() as connection:
         connection.exec_driver_sql(f"UPDATE celeriac_permits SET lapses_at = lapses_at - {seconds}")
         connection.exec_driver_sql(f"UPDATE celeriac_limits SET look_at = look_at - {seconds}")
-    shop.flow.sweeper.sweep_due_limits()
 
 
 def queued(shop: Shop) -> list[str]:
@@ -85,6 +91,21 @@ def test_a_call_that_has_returned_keeps_its_turn_after_a_store_error(shop: Shop,
     eventually(lambda: not count_provisional(shop))
     shop.a.delay("second")
     pass_time(shop, 120)
+    assert queued(shop) == ["other", "first"]
+
+
+def test_an_ordered_call_keeps_its_turn_if_the_store_fails_for_long_before_its_confirmation(
+    shop: Shop,
+) -> None:
+    @shop.app.task(name="post", policy=Policy(concurrency=1, ordered=True), shared=False)
+    def post(entry: str) -> None: ...
+
+    outage = CoordinationUnavailable("COORD-003", "the store is down")
+    with patch.object(PermitReleaser, "retry_later"), failing(SqlPermitStore, "confirm_reservations", outage):
+        post.delay("first")
+    pass_time_without_sweep(shop, 600)
+    second = post.delay("second")
+    assert shop.blocked() == [second.id]
     assert queued(shop) == ["other", "first"]
 
 

@@ -8,7 +8,8 @@ If the store is unavailable, messages go to the broker, and the worker applies t
 overtake a new `ordered` call, so that one is accepted only with its place in line: see `Publication.request_places`.
 
 A reservation is provisional until its message is stored, so a sender that dies holds up a key only for a while.
-The sender confirms it before the call returns, so a call that has returned keeps its turn.
+The sender confirms it before the call returns, so a call that has returned keeps its turn. If that fails, it confirms
+it in the background, and at the latest before it places another ordered call, which would remove a lapsed one.
 """
 
 from __future__ import annotations
@@ -113,6 +114,8 @@ class FlowAdmission:
         #: The tasks that are not imported here, and whose key this process has passed by position.
         self._positional_tasks: set[str] = set()
         self._reported_delayed: set[str] = set()
+        #: The reservations of accepted calls whose confirmation has failed.
+        self._unconfirmed: set[Reservation] = set()
 
     def claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, send: Send
@@ -366,7 +369,13 @@ class FlowAdmission:
                 self._run_before_publishing(confirm, publication.send, len(reservations))
             except CoordinationError as error:
                 emit("flow", "limit.blind", task=messages[0].name, error=error.message)
-                self._releaser.retry_later(confirm)
+                self._unconfirmed.update(reservations)
+                self._releaser.retry_later(self._repeat_failed_confirmations)
+
+    def _repeat_failed_confirmations(self) -> None:
+        if reservations := list(self._unconfirmed):
+            self._confirm_reservations(reservations)
+            self._unconfirmed.difference_update(reservations)
 
     def _confirm_reservations(self, reservations: Sequence[Reservation]) -> None:
         self._context.permits.confirm_reservations(reservations, RESERVATION)
@@ -375,6 +384,8 @@ class FlowAdmission:
         """Reserve permits for messages. If the store is unavailable, they are sent otherwise, and none is returned."""
 
         def reserve_in_store() -> tuple[ReadyAndBlockedMessages, list[TaskMessage]]:
+            if has_ordered_call:
+                self._repeat_failed_confirmations()
             # The helper thread works on copies, because it may still be changing them after a timeout.
             copies = [message.copy() for message in messages]
             self._dependencies.register_awaited_tasks(copies)
