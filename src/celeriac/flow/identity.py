@@ -27,6 +27,7 @@ from celeriac.message.arguments import (
     contradicts_signature,
     declared_signature,
     distinguishing_arguments,
+    is_position_in_doubt,
     parameter_names,
     possible_sources,
 )
@@ -238,11 +239,17 @@ def require_key_argument(task: BoundTask, key: str, position: int | None) -> Non
             fix="remove key_position, or set it only in the code of the tasks that need it",
         )
     if position is None and not accepts_argument(task, name):
+        fix = "set key to one of these arguments, or give the task its own entry under [tasks]"
+        if is_position_in_doubt(task, name):
+            fix = (
+                "if *args receives the key, state its position beside key, as in key_position = 0 for a call's "
+                "first argument; otherwise correct key, or give the task its own entry under [tasks]"
+            )
         raise AppError(
             "APP-061",
             f'{task.name} has no argument "{name}", which its policy uses as the key',
             known=parameter_names(task),
-            fix="set key to one of these arguments, or give the task its own entry under [tasks]",
+            fix=fix,
         )
 
 

@@ -426,3 +426,13 @@ def test_new_calls_do_not_join_a_task_that_an_edit_has_given_another_key(make_sh
 def test_every_policy_that_would_stop_a_worker_is_reported(make_shop):
     shop = make_shop(Policy(key="account"), Policy(rates={"tokens": "9/m"}, cost={"tokens": "size"}))
     assert sorted(problem.code for problem in find_policy_problems(shop.app)) == ["APP-061", "APP-151"]
+
+
+def test_a_task_that_takes_only_variadic_arguments_is_told_to_state_the_position(make_shop):
+    def post(*args): ...
+
+    shop = make_shop(tasks={"post": BY_ACCOUNT})
+    shop.task(post)
+    (problem,) = find_policy_problems(shop.app)
+    assert problem.code == "APP-061"
+    assert "key_position = 0" in problem.fix
