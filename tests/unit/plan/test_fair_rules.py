@@ -4,7 +4,7 @@ import pytest
 
 from celeriac import Plan, Policy, Unique
 from celeriac.errors import PlanError
-from celeriac.plan import SharedLimit, check
+from celeriac.plan import Sending, SharedLimit, Spool, check
 
 FAIR = {"imports": SharedLimit(concurrency=4, fair=True)}
 
@@ -33,3 +33,9 @@ def codes_of(policy: Policy, limits: dict[str, SharedLimit]) -> list[str]:
 )
 def test_fair_and_ordered_need_their_limits(policy, limits, codes):
     assert codes_of(policy, limits) == codes
+
+
+@pytest.mark.parametrize(("is_ordered", "expected"), [(True, [("PLAN-219", "warning")]), (False, [])])
+def test_a_spool_gets_a_warning_beside_ordered_tasks(is_ordered, expected):
+    plan = Plan(tasks={"shop.*": Policy(concurrency=1, ordered=is_ordered)}, sending=Sending(spool=Spool()))
+    assert [(problem.code, problem.severity) for problem in check(plan)] == expected
