@@ -398,7 +398,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "cannot count the blocked tasks of queue {queue}, so its max_length applies only to ready ones: {error}",
     ),
-    "limit.blind": (logging.ERROR, "cannot check the limits of {task}, so the task is deferred: {error}"),
+    "limit.blind": (
+        logging.ERROR,
+        "cannot check the limits of {task}, so it runs once a worker can: {error}",
+    ),
     "unique.unended": (
         logging.WARNING,
         "could not release the uniqueness key of finished task {task_id}, retrying: {error}",
