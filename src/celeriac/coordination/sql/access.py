@@ -18,7 +18,8 @@ class DatabaseAccessors(NamedTuple):
         reading: Opens a connection.
         writing: Opens a transaction. With `survives_power_loss=False` its commit does not wait for the disk.
         transaction: Opens a `Transaction`, with the same option. With `refuses_late=True` the server rolls it back
-            if the caller has given up by then.
+            if the caller has given up by then. With `unlocks_early=True`, PostgreSQL releases its locks before it waits
+            for the disk.
         clock: Returns a SQL expression for the store's time.
         now: Reads the store's time.
         insert: The dialect's `insert`, which supports ON CONFLICT.

@@ -193,7 +193,7 @@ class SqlPermitStore(SqlPermitReader):
                 may have been parked again by then, for example.
         """
         with self._database.transaction(
-            survives_power_loss=is_durable, refuses_late=refuses_late
+            survives_power_loss=is_durable, refuses_late=refuses_late, unlocks_early=True
         ) as transaction:
             locked = lock_limits(transaction, capacities)
             yield transaction, locked

@@ -1,6 +1,12 @@
 """The `Transaction` of PostgreSQL, which collects its statements and sends them as a pipeline.
 
 Stored functions could do the same work, but a user without the CREATE privilege could not add them in an upgrade.
+
+PostgreSQL keeps a transaction's locks until its commit is on disk, so the tasks of one limit would take turns at the
+disk. A transaction that *unlocks early* commits without waiting, and a second one follows in the same request. That one
+writes a filler row and commits normally. The log is sequential, so its reply means that both are on disk and on the
+synchronous standbys. Others can read the changes a moment earlier. That is safe only if they also write before they
+act, as the next holder of a limit's lock does, and a worker that claims a message.
 """
 
 from __future__ import annotations
@@ -12,6 +18,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import count
 from typing import Any
+from uuid import uuid4
 
 import psycopg
 from psycopg.errors import error_from_result
@@ -40,20 +47,26 @@ _FAIL_IF_LATE = f"SELECT (CASE WHEN {_CLOCK} > $1 THEN '{_LATE}' END)::int"
 _BUFFERED_BYTES = 64 * 1024
 #: The statements are prepared. With these settings, their plans depend neither on statistics nor on parameters.
 _PLANNER_SETTINGS = {**INDEX_SETTINGS, "plan_cache_mode": "force_generic_plan"}
+_SKIP_DISK = "SELECT set_config('synchronous_commit', 'off', true)"
+#: A commit waits only if its transaction has written. Whoever locks a limit has the privileges for these statements.
+_INSERT_FILLER = "INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, 0, 'infinity')"
+_DELETE_FILLER = "DELETE FROM celeriac_limits WHERE name = :name"
 
 
 class PipelinedTransaction:
     """Implements `Transaction` and `SharedTransaction`."""
 
-    def __init__(self, session: AutocommitConnection, schema: str | None) -> None:
+    def __init__(self, session: AutocommitConnection, schema: str | None, *, unlocks_early: bool) -> None:
         self.may_have_committed = False
         self._session = session
         self._unsent: list[BoundStatement] = [(_BEGIN, ())]
         self._results: list[PGresult] = []
         self._translators: dict[int, Callable[[psycopg.Error], Exception]] = {}
         self._ending = "COMMIT"
-        settings = _pooler_settings(session, schema)
-        self.add(_apply_settings(*settings), **settings)
+        self._unlocks_early = unlocks_early
+        self._commit_index: int | None = None
+        self._settings = _pooler_settings(session, schema)
+        self._add_settings()
 
     def add(self, statement: str, **values: object) -> Reply:
         numbered, names = _number_parameters(statement)
@@ -89,10 +102,25 @@ class PipelinedTransaction:
             self._unsent.insert(check_at, (mark_as_own(_FAIL_IF_LATE), [give_up_at]))
             check_at += len(self._results)
         self.may_have_committed = self._ending == "COMMIT"
+        if self._unlocks_early and self.may_have_committed:
+            self._add_early_commit()
         self._result(self._append(self._ending, ()))
         if give_up_at is not None:
             # Replies find their results by index.
             del self._results[check_at]
+
+    def _add_settings(self) -> None:
+        self.add(_apply_settings(*self._settings), **self._settings)
+
+    def _add_early_commit(self) -> None:
+        """Commit without waiting for the disk, and begin the transaction whose commit waits instead."""
+        self.add(_SKIP_DISK)
+        # Between unchained transactions, a pooler could switch to a server that has lost the first one in a crash.
+        self._commit_index = self._append("COMMIT AND CHAIN", ())
+        self._add_settings()
+        name = uuid4().hex
+        self.add(_INSERT_FILLER, name=name)
+        self.add(_DELETE_FILLER, name=name)
 
     def _append(self, statement: str, values: Sequence[object]) -> int:
         self._unsent.append((statement, values))
@@ -111,8 +139,12 @@ class PipelinedTransaction:
         # Any other status means that the commit itself or the connection has failed.
         if self._session.pgconn.transaction_status != TransactionStatus.INERROR:
             return error
+        failed_index = len(self._results) - 1
+        if self._commit_index is not None and failed_index > self._commit_index:
+            # The changes are stored, but may not be on disk. The caller must treat that like a lost reply.
+            return psycopg.OperationalError(f"the commit is not confirmed: {error}")
         self.may_have_committed = False
-        if translate := self._translators.get(len(self._results) - 1):
+        if translate := self._translators.get(failed_index):
             return translate(error)
         if _LATE in str(error):
             return late_request_error()
@@ -120,16 +152,19 @@ class PipelinedTransaction:
 
 
 @contextmanager
-def open_pipeline(engine: Engine, server_time: float | None) -> Iterator[PipelinedTransaction]:
+def open_pipeline(
+    engine: Engine, server_time: float | None, *, unlocks_early: bool
+) -> Iterator[PipelinedTransaction]:
     """Open a transaction that commits when the block ends. Raise SQLAlchemy's exceptions.
 
     Args:
         server_time: The server's current time. If it is given, the server refuses to commit once the caller has
             stopped waiting.
+        unlocks_early: Whether to release the locks before waiting for the disk.
     """
     started_at = time.monotonic()
     with _borrowing(engine) as (session, schema):
-        transaction = PipelinedTransaction(session, schema)
+        transaction = PipelinedTransaction(session, schema, unlocks_early=unlocks_early)
         yield transaction
         give_up_at = None
         if server_time is not None:

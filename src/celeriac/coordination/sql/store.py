@@ -361,7 +361,7 @@ class SqlCoordination:
 
     @contextmanager
     def _transaction(
-        self, *, survives_power_loss: bool = True, refuses_late: bool = False
+        self, *, survives_power_loss: bool = True, refuses_late: bool = False, unlocks_early: bool = False
     ) -> Iterator[Transaction]:
         if self._is_sqlite:
             with self._write_transaction(survives_power_loss=survives_power_loss) as connection:
@@ -372,7 +372,7 @@ class SqlCoordination:
         with self._translate_errors(), self._stalls.watch_write():
             self._ensure_tables()
             server_time = self._estimate_server_time() if refuses_late else None
-            with open_pipeline(self._engine, server_time) as transaction:
+            with open_pipeline(self._engine, server_time, unlocks_early=unlocks_early) as transaction:
                 yield transaction
 
     def _query(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
