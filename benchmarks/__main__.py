@@ -28,6 +28,8 @@ QUICK_SCALE = 0.25
 
 #: Maps a system's name to the function that measures it once.
 Measurers = dict[str, Callable[[], dict[str, Any]]]
+#: With fewer rounds, a published ratio can change by a third although the code is the same.
+_MIN_PUBLISHED_ROUNDS = 5
 
 
 @click.command()
@@ -75,6 +77,8 @@ def main(
         raise click.UsageError(
             "--publish needs a complete run: omit --quick, --only, --workload, --ignored and --rabbitmq-latency"
         )
+    if publishes and rounds < _MIN_PUBLISHED_ROUNDS:
+        raise click.UsageError(f"--publish needs --rounds {_MIN_PUBLISHED_ROUNDS} or more")
     scale = QUICK_SCALE if quick else 1.0
     servers = SharedServers()
     servers.rabbitmq_latency_s = latency_ms / 1000

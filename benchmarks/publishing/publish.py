@@ -76,6 +76,7 @@ def render_sections(path: Path) -> dict[tuple[Path, str], str]:
     sections = {(page, kind): f"{table}\n\n{_describe_run(path, run)}"}
     if kind == "defaults":
         sections[README, "figures"] = _render_readme_figures(run)
+        sections[BENCHMARKS_PAGE, "cpu"] = f"{tables.cpu_table(run['rounds'])}\n\n{_describe_run(path, run)}"
     return sections
 
 

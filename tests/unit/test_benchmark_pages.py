@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 
 import pytest
-from benchmarks.__main__ import measure_rounds
+from benchmarks.__main__ import main, measure_rounds
 from benchmarks.defaults.systems import CELERIAC_ON_RABBITMQ, STOCK_WITH_GUARANTEES, SYSTEMS
 from benchmarks.harness.processes import ROOT
 from benchmarks.publishing import publish, tables
 from benchmarks.tuned.systems import STOCK
+from click.testing import CliRunner
 
 
 def rates(**by_workload):
-    return {workload: {"rate": rate} for workload, rate in by_workload.items()}
+    cpu = {"sender_us": 100, "worker_us": 2000, "server_us": 30}
+    return {workload: {"rate": rate, **cpu} for workload, rate in by_workload.items()}
 
 
 ROUNDS = {
@@ -132,10 +134,10 @@ def test_every_kind_of_run_has_a_section_to_be_published_in(kind):
     assert f"<!-- end of {kind} -->" in text
 
 
-def test_publish_updates_both_pages_and_replaces_the_published_result(tmp_path):
-    (tmp_path / "docs").mkdir()
+def test_publish_updates_the_pages_and_replaces_the_published_result(tmp_path):
     pages = ["README.md", "docs/performance.md"]
-    for page in pages:
+    for page in (*pages, "benchmarks/README.md"):
+        (tmp_path / page).parent.mkdir(exist_ok=True)
         (tmp_path / page).write_text((ROOT / page).read_text())
     run = {
         "measured_at": "2030-01-02T00:00:00+00:00",
@@ -153,7 +155,14 @@ def test_publish_updates_both_pages_and_replaces_the_published_result(tmp_path):
     for page in pages:
         assert " 4.0× " in (tmp_path / page).read_text()
         assert "may be unreliable" in (tmp_path / page).read_text()
+    assert "| Celeriac on Redis | 100 + 2,000 + 30 |" in (tmp_path / "benchmarks/README.md").read_text()
     assert json.loads(published.read_text()) == run
+
+
+def test_a_run_of_few_rounds_is_not_published():
+    result = CliRunner().invoke(main, ["--publish", "--rounds", "4"])
+    assert result.exit_code == 2
+    assert "--publish needs --rounds 5 or more" in result.output
 
 
 def test_lost_task_voids_a_round_for_a_peer_and_stops_the_run_for_celeriac():
