@@ -6,7 +6,9 @@ longer, or for ever, shows as growth.
 
 from __future__ import annotations
 
+import gc
 import statistics
+import sys
 import time
 import urllib.request
 from collections import Counter
@@ -27,6 +29,7 @@ import celeriac
 from celeriac.console.menu import ENTRIES
 from celeriac.security.encryption import new_key
 from servers.redis_server import free_port
+from support.memory import allocated_mib
 from support.soak import scaled
 from support.waiting import eventually
 
@@ -37,6 +40,11 @@ ROUND_S, ROUNDS_PER_SAMPLE, BLOCK = 10, 3, 30
 TIME_SERIES = ("queue_depths", "stats", "activity", "incident")
 #: The notifier and the console read three hours of activity. `test_simulated_day.py` tests them once that has filled.
 WARMING_UP_MIB = 6
+#: The sender's heap keeps memory that it has freed. A leak shows in its live memory, which has the usual bound.
+FRAGMENTED_MIB = 6
+GROWTH_MIB = 3
+#: Small objects bypass malloc. This many take less than `GROWTH_MIB` at their usual size of up to 100 bytes.
+GROWTH_BLOCKS = 30_000
 #: The index of stored schedules has up to 256 documents, which would take hours to appear. These names share one.
 SCHEDULE_NAMES = [
     name for name in map("customer-{}".format, range(MINUTES * 4000)) if crc32(name.encode()) % 256 == 0
@@ -129,6 +137,9 @@ def take_sample(stores: Stores, processes: dict[str, psutil.Process]) -> dict[st
         memory = process.memory_full_info()
         sample[f"RSS MiB: {name}"], sample[f"private MiB: {name}"] = memory.rss / 2**20, memory.uss / 2**20
         sample[f"descriptors: {name}"], sample[f"threads: {name}"] = process.num_fds(), process.num_threads()
+    gc.collect()
+    sample["live MiB: sender"] = allocated_mib()
+    sample["live blocks: sender"] = sys.getallocatedblocks()
     return sample
 
 
@@ -149,9 +160,20 @@ def is_growing(name: str, medians: list[float]) -> bool:
         return last > middle * 1.25 + 64
     if name.startswith("private"):
         return False
-    if name.startswith("RSS"):
-        return last > middle + (WARMING_UP_MIB if name.endswith(("notifier", "console")) else 3)
-    return last > middle + 6
+    return last > middle + allowed_growth(name)
+
+
+def allowed_growth(name: str) -> int:
+    """Return by how much a figure of a process may grow, in its own unit."""
+    if name in ("RSS MiB: notifier", "RSS MiB: console"):
+        return WARMING_UP_MIB
+    if name == "RSS MiB: sender":
+        return FRAGMENTED_MIB
+    if name.startswith(("RSS MiB", "live MiB")):
+        return GROWTH_MIB
+    if name.startswith("live blocks"):
+        return GROWTH_BLOCKS
+    return 6
 
 
 @pytest.mark.soak
