@@ -318,7 +318,15 @@ class TaskRunLimitEnforcer:
         self._release_permits(run, None)
 
     def _release_permits(self, run: _RunAttempt, refusal: NotNow | None) -> None:
-        """Release the permits. A task that will come back keeps them as reservations, so that none overtakes it."""
+        """Release a run's permits, and cancel the reservations that it has not used.
+
+        Releasing a permit publishes the next task in line. If this call will come back and must not be overtaken,
+        its permit becomes a reservation instead, under the *ticket* that identifies its message in the line.
+        During an outage of the store, the releaser repeats the release later.
+
+        Args:
+            refusal: Why the call was deferred or suspended, or None if it was neither.
+        """
         permits = run.permits
         run.permits = []
         unused = run.unused

@@ -283,7 +283,15 @@ class Publisher(ValidatingProducer):
     def _send_limited(
         self, message: TaskMessage, send: Send, serializer: str | None, compression: str | None
     ) -> None:
-        """Claim, encode and send a task under flow control. Raise `CallMerged` if another task stands for it."""
+        """Claim, encode and send a task under flow control.
+
+        Claiming gives the call its place in line, and compares a unique or debounced call with the existing task.
+        A duplicate that joins that task, or is dropped, has `merged_into` set and sends nothing. A duplicate that
+        must still run, such as one that replaces the task's arguments, is sent, and can get another task's id.
+
+        Raises:
+            CallMerged: If the call was dropped, or has the result of another task id. `apply_async` catches it.
+        """
         own_id = message.id
         merged = self._claim_and_encode(message, send, (), serializer, compression)
         has_own_message = merged is None or message.merged_into is None
@@ -591,7 +599,16 @@ class Publisher(ValidatingProducer):
     def _publish_until_deadline(  # noqa: PLR0912 - one branch for each way in which an attempt can end
         self, waiting: list[list[TaskMessage]], send: Send, fallback: UnsentMessageHandler
     ) -> None:
-        """Publish and remove the `waiting` batches, and pass those that remain at the deadline to `fallback`."""
+        """Publish and remove the `waiting` batches, and pass those that remain at the deadline to `fallback`.
+
+        Each batch has its own deadline. Until then, a failed attempt is repeated on a new connection.
+
+        Args:
+            send: Tracks the time that is left. It is `in_doubt` if the broker may have stored the first batch
+                without confirming it, and lacks `has_connection` if no pooled connection became free in time.
+            fallback: Can store a batch before any attempt, in the outbox or, after a recent failure, in the spool.
+                It also spools the messages that could not be published, or else raises the caller's error.
+        """
         sent: list[TaskMessage] = []
         was_queue_missing = False
         while waiting:
@@ -606,7 +623,7 @@ class Publisher(ValidatingProducer):
                 return
             try:
                 self._attempt(waiting[0], send)
-            except PartlyRejected as refused:
+            except PartlyRejected as refused:  # Only RabbitMQ accepts part of a batch.
                 sent += _remove_accepted(waiting, refused)
                 # A queue that is still being created can reject messages too.
                 was_queue_missing |= refused.lacks_queue

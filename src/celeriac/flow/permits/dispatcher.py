@@ -173,15 +173,22 @@ class PermitDispatcher:
     ) -> ReadyAndBlockedMessages:
         """Reserve permits for messages, and find the limit that blocks each of the others. Nothing is parked yet.
 
+        A message passes its limits in order, and stops at the first that has no free permit. A reservation keeps
+        a permit for the message until a worker acquires it. The caller then publishes the ready messages, and
+        *parks* the blocked ones: it stores them in that limit's permit queue.
+
         Args:
             sources: For messages that are being handed off, the limit that each has just passed.
             full: The limits that are assumed to have no free permit for a new task.
-            uses_gates: Whether to leave limits to the broker where it can apply them. Such messages count as ready.
-            confirm_within: If not zero, the reservations are provisional for this long.
+            uses_gates: Whether to leave limits to a broker that shares the store's database. A *gate* on the
+                message then lists its limits, and the broker reserves or parks it. Such messages count as ready.
+            confirm_within: If not zero, the reservations are provisional for this long. The sender confirms them
+                once the message is stored, so a sender that dies holds up a key only briefly.
 
         Raises:
             CoordinationError: If the store is unavailable.
         """
+        # Record which of these tasks are `ordered`, before their permit queues are used.
         self._context.lines.join(message.name for message in messages)
         for message in messages:
             if is_retry(message.headers) or was_suspended(message.headers):
