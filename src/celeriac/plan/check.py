@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -107,6 +108,15 @@ def verify_schedule(plan: Plan, name: str, schedule: Schedule, task_names: Colle
     typed = PlanValueConverter(report, partial=True, typed=True).convert_plan(values)
     schedules.validate_schedules(replace(plan, schedules=typed["schedules"]), report, task_names)
     report.raise_errors()
+
+
+def check_tls_settings_of_app(plan: Plan, settings: Mapping[str, Any]) -> list[PlanError]:
+    """Return a problem for each rediss URL that relies on the app's Celery settings, if they check no certificate."""
+    if not addresses.leaves_tls_to_app(plan):
+        return []
+    report = ProblemReport(locations_in_plan(plan))
+    addresses.check_tls_settings(plan, settings, report)
+    return report.problems()
 
 
 def check_container_readiness(plan: Plan) -> list[PlanError]:

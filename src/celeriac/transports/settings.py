@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import BrokerCapabilities, capabilities_of
+from celeriac.plan.check import check_tls_settings_of_app
 from celeriac.plan.effective import effective_celery_settings
+from celeriac.plan.report import raise_errors
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport
 
@@ -71,6 +73,7 @@ class BrokerSettings:
 
     @classmethod
     def _from_plan_and_url(cls, plan: Plan, url: str, celery: Mapping[str, Any]) -> BrokerSettings:
+        raise_errors(check_tls_settings_of_app(plan, celery))
         queues = dict.fromkeys([*plan.queues, plan.letters.queue])
         return cls(url, plan.folder, celery, tuple(queues), management_url_of(plan))
 

@@ -10,6 +10,7 @@ from celeriac.app.checks.certificates import find_unchecked_certificates
 from celeriac.app.checks.verification import require_plan_in_effect
 from celeriac.errors import PlanError
 from celeriac.plan import Plan, check
+from celeriac.transports.settings import BrokerSettings
 
 
 @pytest.mark.parametrize("checks", ["none", "CERT_NONE"])
@@ -57,6 +58,32 @@ def test_tls_settings_of_the_app_count(planned_url, settings, expected):
 def test_worker_refuses_a_planned_url_that_neither_it_nor_the_app_secures():
     with pytest.raises(PlanError, match="PLAN-085"):
         require_plan_in_effect(adopted(URL))
+
+
+def test_sender_refuses_a_planned_url_until_the_app_secures_it():
+    app = adopted(URL)
+    with pytest.raises(PlanError, match="PLAN-085"):
+        app.send_task("shop.add", ignore_result=True)
+    with pytest.raises(PlanError, match="PLAN-085"):
+        app.control.ping()
+
+    app.conf.broker_use_ssl = CHECKED
+
+    assert app.connection_for_write().ssl == CHECKED
+
+
+def test_sender_accepts_a_url_that_only_the_app_names():
+    assert adopted("rediss://").connection_for_write().port == 1
+
+
+def test_command_refuses_a_planned_url_that_no_app_secures(tmp_path):
+    with pytest.raises(PlanError, match="PLAN-085"):
+        BrokerSettings.from_plan(Plan(app="shop", broker=URL, folder=tmp_path))
+
+
+def test_list_of_brokers_cannot_rely_on_the_app():
+    problems = check(Plan(app="shop", broker=(URL, "rediss://127.0.0.1:2/0?ssl_cert_reqs=required")))
+    assert "PLAN-085" in [problem.code for problem in problems]
 
 
 def test_tls_settings_of_the_plan_count():

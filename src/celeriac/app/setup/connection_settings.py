@@ -7,7 +7,7 @@ application code changes one.
 from __future__ import annotations
 
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
@@ -33,17 +33,20 @@ from celeriac.compat.configuration import (
     remove_assignment,
     write_settings,
 )
+from celeriac.errors import PlanError
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
+from celeriac.plan.check import check_tls_settings_of_app
 from celeriac.plan.effective import register_celery_settings_source
+from celeriac.plan.report import raise_errors
 from celeriac.runtime import attach_runtime, runtime_of
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.settings import CONNECTION_SETTINGS
 
 _URLS = ("broker_url", "broker_read_url", "result_backend")
-_WATCHED = (*_URLS, *CONNECTION_SETTINGS)
+_WATCHED = (*_URLS, *CONNECTION_SETTINGS, "redis_backend_use_ssl")
 
 
 def planned_transport_options(conf: Any, plan: Plan) -> dict[str, Any]:
@@ -54,6 +57,17 @@ def planned_transport_options(conf: Any, plan: Plan) -> dict[str, Any]:
     is_ours = conf.broker_transport == resolved.transport if resolved else capabilities_of(url).is_ours
     defaults = broker_transport_options_from_plan(plan) if is_ours else {}
     return {**defaults, **plan.celery.get("broker_transport_options", {})}
+
+
+@dataclass(frozen=True)
+class _RefusedConnection:
+    """Stands in for an app's connection class while it lacks the TLS settings on which its plan relies."""
+
+    connection_class: Any
+    errors: list[PlanError]
+
+    def __call__(self, *_args: Any, **_kwargs: Any) -> None:
+        raise_errors(self.errors)
 
 
 class BrokerSettingsDeriver:
@@ -143,8 +157,19 @@ class BrokerSettingsDeriver:
                     write_settings(app.conf, **{name: value})
             clear_cached_pool_and_backend(app)
 
+    def _set_connection_class(self, *, uses_celeriac_transport: bool) -> None:
+        amqp = self._app.amqp
+        if isinstance(amqp.Connection, _RefusedConnection):
+            amqp.Connection = amqp.Connection.connection_class
+        if uses_celeriac_transport and amqp.Connection is KombuConnection:
+            amqp.Connection = Connection
+        # The app may still assign its TLS settings, so only a connection without them is refused.
+        problems = check_tls_settings_of_app(self.plan, self._app.conf)
+        if errors := [problem for problem in problems if problem.severity == "error"]:
+            amqp.Connection = _RefusedConnection(amqp.Connection, errors)
+
     def _set_broker_transport_and_options(self) -> None:
-        app, conf = self._app, self._app.conf
+        conf = self._app.conf
         if isinstance(conf.broker_url, list | tuple):
             write_settings(conf, broker_url=";".join(conf.broker_url))
         resolved = to_kombu_url_and_transport(conf.broker_url or "")
@@ -153,8 +178,7 @@ class BrokerSettingsDeriver:
             self._derived_transport = resolved.transport
             write_settings(conf, broker_transport=resolved.transport)
         uses_celeriac_transport = resolved is not None and conf.broker_transport == resolved.transport
-        if uses_celeriac_transport and app.amqp.Connection is KombuConnection:
-            app.amqp.Connection = Connection
+        self._set_connection_class(uses_celeriac_transport=uses_celeriac_transport)
         planned, own = planned_transport_options(conf, self.plan), dict(conf.broker_transport_options or {})
         self._derived_options = {name: value for name, value in planned.items() if name not in own}
         # The application may hold a reference to this dict.

@@ -342,9 +342,18 @@ def _check_tls_certificate_verification(plan: Plan, report: ProblemReport) -> No
     for path, url in urls_by_path:
         if re.search(r"[?&]ssl_cert_reqs=(CERT_)?NONE(&|$)", url, re.IGNORECASE):
             _warn_of_unchecked_certificate(report, path, "write ssl_cert_reqs=required")
-    # An app can have TLS settings of its own, so it is checked once it has been imported.
-    if plan.app is None:
+    if not leaves_tls_to_app(plan):
         check_tls_settings(plan, plan.celery, report)
+
+
+def leaves_tls_to_app(plan: Plan) -> bool:
+    """Return whether the plan's rediss URLs can be judged only with the settings of its app.
+
+    A list of brokers cannot wait for those, because commands try its URLs without importing the app.
+    """
+    if plan.app is None or plan.brokers:
+        return False
+    return any(describe_scheme(url).needs_cert_reqs for url in (plan.broker, plan.results))
 
 
 def check_tls_settings(plan: Plan, settings: Mapping[str, Any], report: ProblemReport) -> None:
