@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from ruamel.yaml import YAML
 from ruamel.yaml.error import YAMLError
 
+from celeriac.onboarding.adopting import helm
 from celeriac.onboarding.adopting.containers import read_container_commands, read_dockerfile_commands
 from celeriac.onboarding.adopting.services import (
     Service,
@@ -33,6 +34,24 @@ _SHEBANG = re.compile(r"#!.*(?:sh|with-contenv)\b")
 _PROCFILE_LABEL = re.compile(r"^[\w-]+:")
 #: The keys with which uWSGI and Circus start a process.
 _INI_COMMAND = re.compile(r"\s*(?:attach-daemon|smart-attach-daemon|cmd)\s*=(.*)")
+_PRINTED_FILE = re.compile(
+    r"""\b(?:echo|printf) +(?:-e +)?\$?(?P<quote>["'])(?P<text>(?:(?!(?P=quote)).)*)(?P=quote)"""
+    r" *>>? *(?P<file>[\w./-]+)"
+)
+_HERE_DOCUMENT = re.compile(
+    r"""^(?:RUN +cat|COPY(?: +--\S+)*) +(?:> *(?P<before>[\w./-]+) +)?<<-?["']?(?P<end>\w+)["']?"""
+    r"""[ >]*(?P<after>[\w./-]+)?[^\n]*\n(?P<text>.*?)^\t*(?P=end)$""",
+    re.MULTILINE | re.DOTALL,
+)
+
+
+class _Script(NamedTuple):
+    """A shell script. It is the file at `path`, unless that is a Dockerfile which writes it in line `written_at`."""
+
+    path: Path
+    name: str
+    text: str
+    written_at: int | None = None
 
 
 class _Field(NamedTuple):
@@ -63,7 +82,11 @@ _DESCRIPTIONS = (".help", ".description")
 def read_commands(texts: Mapping[Path, str], find_file: FileFinder) -> dict[Path, list[ServiceCommand]]:
     """Return the commands that each file starts, whether or not they are Celery's."""
     containers = read_container_commands(
-        {path: text for path, text in texts.items() if path.suffix in (".yml", ".yaml")}
+        {
+            path: helm.to_manifest(text) if helm.is_template(path, text) else text
+            for path, text in texts.items()
+            if path.suffix in (".yml", ".yaml")
+        }
     )
     commands = {path: containers.get(path) or list(_read_file(path, texts, find_file)) for path in texts}
     _follow_scripts(commands, texts)
@@ -83,7 +106,7 @@ def _read_file(path: Path, texts: Mapping[Path, str], find_file: FileFinder) -> 
         yield from _read_script(text)
     elif _is_supervisord_file(path, text):
         yield from read_supervisord_commands(text)
-    elif path.name.startswith("Dockerfile") or path.suffix == ".Dockerfile":
+    elif _is_dockerfile(path):
         yield from read_dockerfile_commands(join_continued_lines(text, separator=""))
     elif path.name.startswith("Procfile"):
         yield from _read_procfile(text, is_manual=path.name != "Procfile")
@@ -110,6 +133,10 @@ def join_continued_lines(text: str, separator: str = " ") -> Iterator[tuple[int,
             parts = []
     if parts:
         yield first_line_number, separator.join(parts)
+
+
+def _is_dockerfile(path: Path) -> bool:
+    return path.name.startswith("Dockerfile") or path.suffix == ".Dockerfile"
 
 
 def _is_supervisord_file(path: Path, text: str) -> bool:
@@ -158,30 +185,53 @@ def _read_script(text: str) -> Iterator[ServiceCommand]:
 
 def _follow_scripts(commands: dict[Path, list[ServiceCommand]], texts: Mapping[Path, str]) -> None:
     """Mark the commands of each script that a service runs, directly or through other scripts, as that service's."""
-    scripts: dict[str, list[Path]] = {}
-    for path, text in texts.items():
-        if _is_named_like_script(path, text) or _SHEBANG.match(text):
-            scripts.setdefault(path.name, []).append(path)
-    starters: dict[Path, dict[str, Service]] = {}
+    scripts: dict[str, list[_Script]] = {}
+    for script in _find_scripts(texts):
+        scripts.setdefault(script.name, []).append(script)
+    starters: dict[_Script, dict[str, Service]] = {}
 
     def follow(command: str, at: str, service: Service) -> None:
         names = re.findall(r"[\w.-]+(?![\w./-])", command)
-        for path in (path for name in names for path in scripts.get(name, ())):
-            if at in starters.setdefault(path, {}):
+        for script in (script for name in names for script in scripts.get(name, ())):
+            if at in starters.setdefault(script, {}):
                 continue
-            starters[path][at] = Service(name=service.name, replicas=service.replicas)
-            for _, line in split_script(texts[path]):
+            starters[script][at] = Service(name=service.name, replicas=service.replicas)
+            for _, line in split_script(script.text):
                 follow(line, at, service)
 
     for path, found in commands.items():
         for number, command, service in found:
             if not service.is_manual:
                 follow(command, f"{path}:{number}", service)
-    for path, services in starters.items():
-        commands[path] = [
-            (number, line, replace(script, is_manual=False, overrides=services))
-            for number, line, script in _read_script(texts[path])
+    for script, services in starters.items():
+        started = [
+            (script.written_at or number, line, replace(service, is_manual=False, overrides=services))
+            for number, line, service in _read_script(script.text)
         ]
+        if script.written_at is None:
+            commands[script.path] = started
+        else:
+            commands[script.path] += started
+
+
+def _find_scripts(texts: Mapping[Path, str]) -> Iterator[_Script]:
+    for path, text in texts.items():
+        if _is_named_like_script(path, text) or _SHEBANG.match(text):
+            yield _Script(path, path.name, text)
+        elif _is_dockerfile(path):
+            yield from _find_written_scripts(path, text)
+
+
+def _find_written_scripts(path: Path, text: str) -> Iterator[_Script]:
+    """Yield the text that a Dockerfile writes to a file, with `echo`, `printf` or a here-document."""
+    for number, line in join_continued_lines(text, separator=""):
+        for printed in _PRINTED_FILE.finditer(line):
+            script = printed["text"].replace("\\n", "\n")
+            yield _Script(path, Path(printed["file"]).name, script, number)
+    for document in _HERE_DOCUMENT.finditer(text):
+        number = text.count("\n", 0, document.start()) + 1
+        file = document["before"] or document["after"] or ""
+        yield _Script(path, Path(file).name, document["text"], number)
 
 
 def _read_procfile(text: str, *, is_manual: bool) -> Iterator[ServiceCommand]:

@@ -78,6 +78,65 @@ def test_prose_is_neither_a_pool_nor_a_question(adopt, name, text):
     assert (found.sources, found.omitted, found.questions) == (["Procfile:1"], [], [])
 
 
+@pytest.mark.parametrize(
+    "instruction",
+    [
+        f'RUN echo "{WORKER} -c 4" > /start && chmod +x /start',
+        f"RUN printf '#!/bin/sh\\n\\\nexec {WORKER} -c 4\\n' >> /start",
+        f"RUN cat <<'END' > /start\n#!/bin/sh\n{WORKER} -c 4\nEND",
+        f"COPY --chmod=755 <<END /start\n{WORKER} -c 4\nEND",
+    ],
+)
+def test_script_that_an_image_writes_and_runs_is_a_pool(adopt, instruction):
+    found = adopt({"Dockerfile": f'FROM python\n{instruction}\nCMD ["/start"]\n'})
+    assert (found.sources, found.questions) == (["Dockerfile:2"], [])
+
+
+CHART = """\
+{{- if .Values.worker.enabled }}
+kind: Deployment
+metadata:
+  name: {{ include "shop.fullname" . }}-worker
+  labels:
+    {{- include "shop.labels" . | nindent 4 }}
+spec:
+  replicas: {{ .Values.worker.replicas }}
+  template:
+    spec:
+      containers:
+        - name: worker
+          image: "{{ .Values.image | default "shop" }}"
+          command: ["celery", "-A", "shop", "worker"]
+          args:
+          - --queues=mail
+          {{- with .Values.env }}
+          env:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+{{- end }}
+"""
+
+
+def test_container_of_a_chart_is_a_pool(adopt):
+    found = adopt({**PROCFILE, "chart/templates/worker.yaml": CHART})
+    assert (found.sources, found.questions) == (["Procfile:1", "chart/templates/worker.yaml:12"], [])
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        CHART.replace("if .Values.worker.enabled", "range .Values.workers"),
+        CHART.replace("=mail\n", "=mail\n{{ if .Values.solo }}\n          - -Psolo\n{{ end }}\n"),
+    ],
+)
+def test_container_whose_command_or_number_depends_on_values_is_a_question(adopt, template):
+    found = adopt({**PROCFILE, "chart/templates/worker.yaml": template})
+    assert (found.sources, found.questions) == (
+        ["Procfile:1"],
+        [("ADOPT-145", "chart/templates/worker.yaml:14")],
+    )
+
+
 def test_script_that_is_the_only_worker_of_its_queue_is_a_pool(adopt):
     found = adopt({**PROCFILE, "gpu.sh": f"{WORKER} -Q gpu"})
     assert (found.sources, found.questions) == (["Procfile:1", "gpu.sh:1"], [])
