@@ -64,6 +64,13 @@ def test_shared_task_without_an_app_is_reported_with_the_line_to_add(project):
     shop.start_celeriac("worker", "web").wait_for_log("PLAN-413")
 
 
+def test_shared_task_is_not_reported_if_a_sender_creates_the_app(project):
+    shop = project()
+    (shop.folder / "web.py").write_text(CREATE_APP + "import shop_tasks\n")
+
+    assert problems(shop) == []
+
+
 def test_celery_command_finds_the_plans_app_in_a_task_module(project):
     shop = project(tasks="import celeriac\n\n@celeriac.task\ndef add(x, y):\n    return x + y\n")
     shop.start_celery("-A", "shop_tasks", "worker", "-c", "1", "-l", "INFO").wait_for_log(" ready.")

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 from celery import Celery, Task
 from celery.local import Proxy
@@ -13,6 +16,12 @@ from celeriac.compat.celery import has_created_other_app
 from celeriac.errors import PlanError
 from celeriac.plan import Plan
 from celeriac.runtime import Runtime
+
+#: The ways in which a module gives its process the plan's app.
+_CREATES_APP = re.compile(
+    rb"celeriac\.(?:create_app|adopt)\(|celeriac\.integrations\.(?:django|flask)"
+    rb"|from celeriac(?:\.app)? import (?:\([^)]*|[^\n]*)\b(?:create_app|adopt|load_app)\b"
+)
 
 
 def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
@@ -39,17 +48,21 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
 
 
 def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
-    """Return a warning if the plan's modules use `@shared_task`, and importing them creates no app.
+    """Return a warning if the plan's modules use `@shared_task`, and nothing in the project creates an app.
 
     Celeriac's commands create the app before they import the tasks, but a sender that imports only the tasks gets
     Celery's fallback app. The task modules must already be imported.
     """
     if plan.app is not None or has_created_other_app(app):
         return []
+    if any(pool.app for pool in plan.pools.values()):
+        return []
     modules = [
-        name for name in plan.imports if any(not is_celeriac_task(task) for task in _tasks_in_module(name))
+        name
+        for name in plan.imports
+        if any(task.app is app and not is_celeriac_task(task) for task in _tasks_in_module(name))
     ]
-    if not modules:
+    if not modules or _has_module_that_creates_app(plan.folder):
         return []
     return [
         PlanError(
@@ -61,6 +74,19 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
             severity="warning",
         )
     ]
+
+
+def _has_module_that_creates_app(folder: Path) -> bool:
+    """Return whether one of the project's modules, such as its web application, creates the app for senders."""
+    paths = list(folder.glob("*.py"))
+    for marker in folder.glob("*/__init__.py"):
+        if marker.parent.name != "tests":
+            paths += marker.parent.rglob("*.py")
+    for path in paths:
+        with suppress(OSError):
+            if path.name != "conftest.py" and _CREATES_APP.search(path.read_bytes()):
+                return True
+    return False
 
 
 def other_apps_with_tasks(app: Celery, plan: Plan) -> dict[Celery, str]:
