@@ -326,18 +326,24 @@ def _parse_command(mention: Mention, at: str, service: Service) -> Iterator[Cele
         parsed = {**_parse_options(before, {}), **own}
         options = {name: value for name, value in parsed.items() if not name.startswith("-")}
         unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
+        replicas = count or service.replicas
+        own_service = msgspec.structs.replace(service, variables=variables)
+        if count and service.replicas and service.replicas.isdecimal():
+            # Each replica of the service starts all the nodes.
+            replicas = str(int(count) * int(service.replicas))
+            own_service = msgspec.structs.replace(own_service, replicas=replicas)
         yield CeleryCommandLine(
             kind="worker" if kind == "multi" else kind,
             app=app,
             options={name: value for name, value in options.items() if name not in unknown},
             unknown=unknown,
-            replicas=count or service.replicas,
+            replicas=replicas,
             launcher=launcher,
             global_options={
                 flag: value for flag, value in parsed.items() if flag.startswith("-") and flag != "--app"
             },
             wrapper=wrapper,
-            service=msgspec.structs.replace(service, variables=variables),
+            service=own_service,
             at=at,
         )
 

@@ -137,6 +137,14 @@ def test_container_whose_command_or_number_depends_on_values_is_a_question(adopt
     )
 
 
+@pytest.mark.parametrize(("scale", "replicas"), [(1, "2"), (2, "4")])
+def test_each_replica_of_a_service_starts_all_nodes(adopt, tmp_path, scale, replicas):
+    service = f"services: {{work: {{command: celery -A shop multi start 2, scale: {scale}}}}}"
+    found = adopt({"compose.yaml": service})
+    assert [line.replicas for line in read_deployment(tmp_path).commands] == [replicas]
+    assert not [omission for omission in found.omitted if "replicas" in omission]
+
+
 def test_script_that_is_the_only_worker_of_its_queue_is_a_pool(adopt):
     found = adopt({**PROCFILE, "gpu.sh": f"{WORKER} -Q gpu"})
     assert (found.sources, found.questions) == (["Procfile:1", "gpu.sh:1"], [])
