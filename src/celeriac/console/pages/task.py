@@ -48,9 +48,9 @@ from celeriac.control.explaining.verdict import Command
 from celeriac.control.explaining.why import explain
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.approvals import Approval, describe_approval
-from celeriac.control.listing.following import follow_ids
+from celeriac.control.listing.following import CanvasTasks, follow_ids
 from celeriac.control.listing.membership import upcoming_steps
-from celeriac.control.listing.workflows import Workflow
+from celeriac.control.listing.workflows import NOT_RECEIVED, Workflow
 from celeriac.control.runs import lifecycle_state
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
@@ -396,7 +396,9 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
     workflow = view.workflow
     is_recorded_member = workflow.count if workflow else is_member
     step = workflow.find_inner_step(view.id) if workflow else None
-    is_workflow = workflow is not None and step is None and not task_data.is_sent
+    is_workflow = False
+    if workflow is not None and step is None and not task_data.is_sent:
+        is_workflow = not _is_later_part(context, view.id, workflow)
     title = view.task or "Task"
     if step is not None:
         title = step.task
@@ -421,6 +423,25 @@ def _sections(context: ConsoleContext, task_data: _StoredTaskData, view: TaskVie
         "has_key": task_data.has_key(),
         "workflow_id": view.id if is_recorded_member else None,
     }
+
+
+def _is_later_part(context: ConsoleContext, name: str, workflow: Workflow) -> bool:
+    """Return whether an id stands only for unsent steps of a workflow that is under way.
+
+    The graph cannot tell, because it lacks the far steps of a long chain, and the ids of most members of a group.
+    """
+    if workflow.unfinished == workflow.count_tasks(NOT_RECEIVED):
+        return False
+    tasks, _ = _read_canvas_tasks(context, name)
+    return tasks is not None and not tasks.sent
+
+
+def _read_canvas_tasks(context: ConsoleContext, name: str) -> tuple[CanvasTasks | None, list[str]]:
+    """Return the tasks that an id stands for, if they were found in time, and the gaps in the search."""
+    found, gaps = context.cached_read(
+        ("canvas", name), lambda: follow_ids(context.plan, context.app(), [name]), stale_s=10.0
+    ).value or ({}, [])
+    return found.get(name), gaps
 
 
 def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView) -> dict[str, object]:
@@ -478,10 +499,7 @@ def _describe_cancellation(
 def _describe_cancellation_of_canvas(context: ConsoleContext, view: TaskView) -> str:
     """Say what cancelling does for the id of a group, or of a step that has not been sent."""
     terminated = "A running task is terminated where its executor allows that."
-    found, gaps = context.cached_read(
-        ("canvas", view.id), lambda: follow_ids(context.plan, context.app(), [view.id]), stale_s=10.0
-    ).value or ({}, [])
-    tasks = found.get(view.id)
+    tasks, gaps = _read_canvas_tasks(context, view.id)
     if tasks is None:
         return f"Cancel the unfinished tasks that this id stands for? They could not be counted. {terminated}"
     unsent = len(tasks.unsent - tasks.sent)
