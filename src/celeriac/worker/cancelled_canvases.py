@@ -16,8 +16,8 @@ from celery import Celery
 from celery.worker import state
 from celery.worker.control import Panel
 
-from celeriac.flow.interventions.revocations import has_stored_revocation
-from celeriac.message import TaskMessage
+from celeriac.flow.interventions.revocations import has_stored_revocation, is_revoked_since
+from celeriac.message import TaskMessage, attempt
 from celeriac.message.canvas import enclosing_canvas_ids, upcoming_task_ids
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
@@ -57,13 +57,20 @@ def is_in_cancelled_canvas(app: Celery, message: Any) -> bool:
     if not markers:
         return False
     task = TaskMessage(headers=message.headers)
-    if not (any(marker in state.revoked for marker in markers) or _has_stored_marker(app, task, markers)):
+    if not _is_marked(app, task, markers):
         return False
     return not ask_to_compensate(app, [task.id], is_patient=True)
 
 
-def _has_stored_marker(app: Celery, task: TaskMessage, markers: Iterable[str]) -> bool:
+def _is_marked(app: Celery, task: TaskMessage, markers: Sequence[str]) -> bool:
     flow = flow_of(app)
+    if attempt.is_replay(task.headers):
+        # Cancelling keeps dead letters, so a later replay must run. Only the store knows the time of a marker.
+        if flow is None or task.sent is None:
+            return False
+        return any(is_revoked_since(flow.context, marker, task.sent) for marker in markers)
+    if any(marker in state.revoked for marker in markers):
+        return True
     return flow is not None and any(has_stored_revocation(flow.context, task, marker) for marker in markers)
 
 
