@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import sys
+from contextlib import closing
 from unittest.mock import patch
 
 import pytest
@@ -13,11 +14,15 @@ from celery.exceptions import ChordError
 
 from celeriac import Operator, create_app
 from celeriac.control import cancelling
+from celeriac.control.actions.operations import Operation, OperationProgress
+from celeriac.control.actions.workflows import cancel_workflow
 from celeriac.control.cancelling import on_workers
+from celeriac.control.runs import History
 from celeriac.errors import FlowError, NotNow
 from celeriac.flow import get_flow_control
 from celeriac.message.wire import MessageFilter
 from celeriac.publish.shared import SharedPublisher
+from celeriac.records import RunFilter
 from celeriac.worker import revoking
 from servers.sqs_server import REGION
 from support.waiting import eventually
@@ -61,6 +66,10 @@ def book():
     with celeriac.on_cancel("undo", lambda: note("undone")):
         celeriac.step("booked", Path("booked").touch)
         celeriac.sleep("stay", "1h")
+
+@shared_task(name="shop.fragile")
+def fragile():
+    note(Path("repair").read_text())
 
 @shared_task(name="shop.hold")
 def hold():
@@ -501,6 +510,36 @@ def test_step_of_a_cancelled_chain_compensates_on_rabbitmq(open_rabbitmq_shop):
         cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id])
         eventually(lambda: job.parent.state == "REVOKED", within=60)
         assert (cancelled.compensating, ran(shop)) == ((job.parent.id,), ["undone"])
+
+
+def test_cancelling_a_workflow_on_rabbitmq_revokes_queued_members_but_no_later_replay(open_rabbitmq_shop):
+    shop = open_rabbitmq_shop(PLAN + '[queues.unread]\n[pools.idle]\nqueues = ["unread"]\n')
+    with create_app(shop.folder / "celeriac.toml") as app, closing(History(app.celeriac.plan)) as history:
+        app.set_current()
+        shop.start_celeriac("recorder")
+        shop.start_celeriac("worker", "web")
+
+        def is_recording():
+            send(app, "warm").get(timeout=60)
+            return history.page(RunFilter(), 1)
+
+        eventually(is_recording, within=90)
+        fragile = app.signature("shop.fragile", queue="default")
+        job = group(fragile, step(app, "member").set(queue="unread")).delay()
+        dead, queued = job.results
+        eventually(lambda: (run := history.get(dead.id)) and run.outcome.state == "dead", within=60)
+
+        operation = Operation(id="1", verb="cancel", about="workflow", who="ann", began_at=0, seen_at=0)
+        progress = OperationProgress(operation, lambda _: None, lambda: False)
+        cancel_workflow(app.celeriac.plan, app, history, job.id, progress)
+        assert progress.operation.errors == ()
+        app.control.add_consumer("unread")
+        eventually(lambda: queued.state == "REVOKED", within=60)
+
+        shop.write("repair", "replayed")
+        assert shop.celeriac("dead", "replay", "--task", "shop.fragile", "--yes").returncode == 0
+        eventually(lambda: dead.state in ("SUCCESS", "REVOKED"), within=60)
+        assert set(ran(shop)) == {"warm", "replayed"}
 
 
 def test_actions_report_the_tasks_that_rabbitmq_hides(open_rabbitmq_shop):

@@ -108,9 +108,12 @@ def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
     client = console(records=Records())
     monkeypatch.setattr(type(BrokerPendingStore(client.plan, dict).admin), "is_searchable", False)
     record(client.plan, run("done", "shop.import_row", group_id="rows"))
-    (error,) = finished(client, "/workflows/rows/cancel")["errors"]
+    (error,) = client.get("/workflows", headers=JSON).json()["unseen"]
     assert "queued members of a group may still run" in error
-    assert client.get("/workflows", headers=JSON).json()["unseen"] == [error]
+    assert finished(client, "/workflows/rows/cancel")["errors"] == []
+    monkeypatch.setattr(workflows, "supports_remote_control", lambda app: False)
+    assert finished(client, "/workflows/rows/cancel")["errors"] == [error]
+    monkeypatch.setattr(workflows, "supports_remote_control", lambda app: True)
     record(
         client.plan,
         run("second", "shop.split", steps=[(0, "shop.import_row", None, 3), (1, "shop.total", "last")]),
@@ -159,6 +162,24 @@ def test_id_of_a_chain_opens_its_steps_and_is_found_by_a_search(console, records
     )
     assert client.get("/tasks?search=nothing", headers=JSON).json()["workflow"] is None
     assert client.post(f"/tasks/{last.id}/cancel", json={}).json()["said"] == "Cancelled 4 tasks."
+
+
+def test_step_that_the_graph_lacks_is_not_shown_as_the_workflow(console):
+    client = console()
+    app = app_of(client.plan)
+
+    def is_shown_as_workflow(result):
+        return "<h1>shop.step → " in client.get(f"/tasks/{result.id}").text
+
+    last = chain(app.signature("shop.step") for _ in range(33)).delay()
+    assert is_shown_as_workflow(last)
+    assert not is_shown_as_workflow(last.parent)
+    assert not is_shown_as_workflow(last.parent.parent)
+
+    members = group(app.signature("shop.part"), app.signature("shop.part"))
+    last = chain(app.signature("shop.step"), members, app.signature("shop.total")).delay()
+    assert is_shown_as_workflow(last)
+    assert not is_shown_as_workflow(last.parent.results[1])
 
 
 def test_id_of_a_chain_shows_the_recorded_steps_before_and_after_its_end(console):

@@ -7,9 +7,11 @@ from collections.abc import Sequence
 
 from celery import Celery, states
 
+from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.actions import bulk
 from celeriac.control.actions.operations import OperationProgress
 from celeriac.control.cancelling import revoke_unsent_steps
+from celeriac.control.cancelling.on_workers import cancel_on_workers
 from celeriac.control.letters import DeadLetterService
 from celeriac.control.listing.membership import (
     UNSEARCHABLE,
@@ -95,6 +97,11 @@ def cancel_workflow(
             # A parent cancels its own children. Those that it calls afterwards are its compensation.
             runs = [run for run in members.runs if run.described.caller not in live | handled]
             ids, unsent, gaps = _find_unfinished(plan, app, runs)
+            if UNSEARCHABLE in gaps:
+                held, is_complete = _cancel_queued_members(plan, app, runs)
+                ids |= held
+                if is_complete:
+                    gaps.remove(UNSEARCHABLE)
             revoke_unsent_steps(plan, app, unsent - revoked - handled)
             select = bulk.selection(sorted(ids - handled))
             bulk.make_task_cancellation_job(plan, lambda: app, select)(progress)
@@ -103,6 +110,25 @@ def cancel_workflow(
             progress.record_failure(gap)
         if members.is_cut:
             progress.record_failure(_CUT)
+
+
+def _cancel_queued_members(plan: Plan, app: Celery, runs: Sequence[RunRecord]) -> tuple[set[str], bool]:
+    """Have the workers revoke the members of a workflow's groups as they arrive.
+
+    Returns:
+        The ids of the members that workers are already holding, and whether no other member can run.
+    """
+    # Replaying a parent sends its children again, so their groups must stay usable.
+    groups = {name for run in runs if not run.described.caller for name in group_ids(run)}
+    if not groups or not supports_remote_control(app):
+        return set(), False
+    replies = cancel_on_workers(plan, app, sorted(groups))
+    has_other_groups = any(group_ids(run) - groups for run in runs)
+    has_unnamed_groups = any(
+        step.count > 1 and not step.group_id for run in runs for step in upcoming_steps(run)
+    )
+    held = {task_id for tasks in replies.held.values() for task_id in tasks.sent}
+    return held, not (replies.warnings or has_other_groups or has_unnamed_groups)
 
 
 def _unrecorded(runs: Sequence[RunRecord]) -> set[str]:
