@@ -33,7 +33,6 @@ from celeriac.app import create_app
 from celeriac.cli.main import run
 from celeriac.console.menu import ENTRIES
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
-from celeriac.doctor.readings.snapshot import LazyBackgroundReading
 from celeriac.flow import get_flow_control
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore
@@ -316,23 +315,12 @@ def main(brokers: tuple[str, ...], tasks: int, keys: int | None, only: tuple[str
     ):
         importlib.import_module(module)
     preload()
-    _relax_deadlines(pytest.MonkeyPatch())
+    relax_timeouts(pytest.MonkeyPatch())
     for broker in brokers or BROKERS:
         if keys is None:
             _print_table(broker, fill, tasks, only or OPERATIONS, "MB")
         else:
             _print_table(broker, fill_with_keys, keys, only or KEY_OPERATIONS, "ms")
-
-
-def _relax_deadlines(patches: pytest.MonkeyPatch) -> None:
-    """Keep a slow machine from cutting the reads of a page or of the doctor short."""
-    relax_timeouts(patches)
-    initialize = LazyBackgroundReading.__init__
-
-    def initialize_patiently(reading: Any, name: str, take: Callable[[], object], within_s: float) -> None:
-        initialize(reading, name, take, 10 * within_s)
-
-    patches.setattr(LazyBackgroundReading, "__init__", initialize_patiently)
 
 
 def _print_table(
