@@ -327,6 +327,10 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.ERROR,
         "could not send the handler task {handler} for dead letter {letter}, and will not retry: {error}",
     ),
+    "task.errback_unsent": (
+        logging.WARNING,
+        "cannot send errback {task} of task {task_id}, so Celery calls it, possibly without its policy: {error}",
+    ),
     "task.policy_unapplied": (
         logging.WARNING,
         "task {task} was called as {called_as}, so its policy's {keys} cannot apply. To apply all of it, {fix}.",
