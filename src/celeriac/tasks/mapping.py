@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
+from uuid import uuid4
 
 from celery import Celery, states
 from celery.exceptions import Retry
@@ -21,7 +22,7 @@ from celeriac.message.received import foreign_headers, received_headers
 from celeriac.message.task import epoch_seconds
 from celeriac.protocols import Args, BoundTask
 from celeriac.tasks.cancelling import raise_if_cancelled
-from celeriac.tasks.eager import report_retry
+from celeriac.tasks.eager import report_failure, report_retry
 from celeriac.tasks.stages import policy_of
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
@@ -71,7 +72,7 @@ def _run_item(task: Any, args: Args, headers: dict[str, Any], *, is_first: bool)
         NotNow: If the first item must wait for long. Deferring all items then frees the slot and repeats nothing.
     """
     kwargs: dict[str, Any] = {}
-    options: dict[str, Any] = {"headers": dict(headers)}
+    options: dict[str, Any] = {"task_id": str(uuid4()), "headers": dict(headers)}
     while True:
         try:
             result = task.apply(args, kwargs, **options, throw=True)
@@ -89,6 +90,9 @@ def _run_item(task: Any, args: Args, headers: dict[str, Any], *, is_first: bool)
             args = call.args
             kwargs = call.kwargs
             options = call.options
+        except Exception as error:
+            report_failure(task, error, args, kwargs, options)
+            raise
         else:
             if result.state != states.SUCCESS:
                 raise result.result  # `Ignore` and `Reject` end all items, as they do in Celery.
