@@ -138,6 +138,23 @@ def test_link_without_an_id_that_is_sent_twice_is_one_call(shop: Shop, shape: st
         assert len(set(shop.ran)) == len(shop.ran) == sends * charges
 
 
+def test_errback_with_a_policy_that_is_sent_twice_is_one_call(shop: Shop) -> None:
+    @shop.task(policy=Policy(retry=Retry()))
+    def refund() -> None:
+        charge(shop)
+
+    @shop.task
+    def reserve() -> None:
+        raise OSError("sold out")
+
+    reserve.apply_async(task_id="order", link_error=refund.si())
+    first = shop.deliver()
+    assert shop.drain() == 1
+    redeliver(shop, first)
+    assert shop.drain() >= 1
+    assert len(shop.ran) == 1
+
+
 def test_errback_of_a_replay_is_another_call(shop: Shop) -> None:
     @shop.task
     def refund() -> None:

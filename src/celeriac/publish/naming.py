@@ -35,10 +35,18 @@ def name_call(message: TaskMessage, *, may_be_stored_twice: bool) -> None:
     is_broadcast = message.exchange and not message.declare
     if not (has_origin or needs_own_name) or is_broadcast or not needs_call_name(headers):
         return
-    if has_origin and (origin := message.replaces or message.once or _predecessor_of(message)):
+    if has_origin and (origin := message.replaces or _key_of_all_copies(message) or _predecessor_of(message)):
         message.call = wire.derived_name(origin, message.name)
     elif needs_own_name:
         message.call = os.urandom(12).hex()
+
+
+def _key_of_all_copies(message: TaskMessage) -> str | None:
+    """Return the message's idempotency key, unless that is a random one which only marks it as accepted work."""
+    key = message.once
+    if key is None or key.startswith(wire.HELD_ONCE):
+        return None
+    return key
 
 
 def _predecessor_of(message: TaskMessage) -> tuple[str, int] | None:

@@ -2,7 +2,8 @@
 
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
-would have no limit, no retry and no dead letter.
+would have no limit, no retry and no dead letter. It is still better than none, so an errback that cannot be sent is
+left to Celery.
 """
 
 from __future__ import annotations
@@ -10,11 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import copy
 from typing import Any, cast
+from uuid import uuid4
 
 from celery import Celery
 from celery.canvas import Signature
+from celery.exceptions import Reject
 
 from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
+from celeriac.events import emit
+from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
 from celeriac.tasks.stages import NO_POLICY, policy_of
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
@@ -31,28 +36,39 @@ def apply_policies_to_errbacks(app: Celery) -> None:
 
 
 def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseException, trace: Any) -> None:
-    sent: list[Signature] = []
     left_to_celery = []
     for link in request.errbacks:
         errback = app.signature(link)
-        if errback.immutable and _task_with_policy(app, errback) is not None:
-            sent.append(errback)
-        else:
+        if not errback.immutable or _task_with_policy(app, errback) is None:
             _warn_if_called_as_function(app, errback)
             left_to_celery.append(link)
-    if not sent:
+        elif not _try_to_send(errback, request):
+            left_to_celery.append(link)
+    if len(left_to_celery) == len(request.errbacks):
         stock(request, error, trace)
         return
-    family = {"parent_id": request.id, "root_id": request.root_id or request.id}
-    is_eager = (request.delivery_info or {}).get("is_eager")
-    for errback in sent:
-        if is_eager:
-            errback.apply(**family)
-        else:
-            errback.apply_async(**family)
     others = copy(request)
     others.errbacks = left_to_celery
     stock(others, error, trace)
+
+
+def _try_to_send(errback: Signature, request: Any) -> bool:
+    """Send an errback as a task, and return whether that has worked."""
+    family = {"parent_id": request.id, "root_id": request.root_id or request.id}
+    if (request.delivery_info or {}).get("is_eager"):
+        errback.apply(**family)
+        return True
+    # It continues accepted work. If it waited for room, it could occupy the slot that would make room.
+    message = TaskMessage(headers=dict(errback.options.get("headers") or {}))
+    message.once = wire.HELD_ONCE + uuid4().hex
+    try:
+        errback.apply_async(headers=message.headers, **family)
+    except Reject:
+        raise  # The worker is stopping, and requeues the failed task.
+    except Exception as error:
+        emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
+        return False
+    return True
 
 
 def _task_with_policy(app: Celery, errback: Signature) -> BoundTask | None:

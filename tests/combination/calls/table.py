@@ -151,7 +151,7 @@ EXEMPTIONS = {
     ),
     "Calls that a full queue accepts": (
         Cells(
-            (*RETRIES, "deferral", "replay", "chord_body", "call"),
+            (*RETRIES, "deferral", "replay", "chord_body", "call", "errback", "bound_errback"),
             ("max_length",),
             Outcome.IGNORED,
             "The call continues work that was already accepted. RabbitMQ "
@@ -252,9 +252,15 @@ _DERIVED_ID = "The id that a link is given looked like the caller's choice."
 _WRONG_UNTIL_0_6 = (
     Cells(
         ("errback",),
-        OF_A_TASK,
+        tuple(column for column in OF_A_TASK if column != "max_length"),
         Outcome.IGNORED,
         "Celery called an immutable errback as a function, so its work was lost if it failed.",
+    ),
+    Cells(
+        ("bound_errback",),
+        ("max_length",),
+        Outcome.APPLIES,
+        "A full queue refused the errback. It occupied a slot meanwhile, or was lost if its task had been killed.",
     ),
     Cells(("bound_errback",), ("unique",), Outcome.SERIALIZED, _SENT_AS_GROUP),
     Cells(("bound_errback",), ("debounce",), Outcome.IGNORED, _SENT_AS_GROUP),

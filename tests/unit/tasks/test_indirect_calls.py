@@ -7,7 +7,9 @@ import sys
 from datetime import timedelta
 
 import pytest
+from celery.app.task import Context
 from celery.exceptions import WorkerLostError
+from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac import Debounce, Policy, Retry, Unique
@@ -73,6 +75,33 @@ def test_an_immutable_errback_is_retried_and_becomes_a_dead_letter(make_shop, re
     assert list(shop.take_dead_letters().values()) == ["failed", "failed"]
 
 
+@pytest.mark.parametrize(
+    "more", [{}, {"concurrency": 1}, {"unique": Unique()}], ids=["plain", "concurrency", "unique"]
+)
+def test_a_full_queue_accepts_an_immutable_errback(make_shop, more):
+    queues = {"default": celeriac.Queue(), "refunds": celeriac.Queue(max_length=1, when_full="reject")}
+    shop = make_shop(None, Policy(queue="refunds", **more), queues=queues)
+    shop.b.delay("filler")
+    # A worker's main process does this for a task that it has killed.
+    request = Context(id="killed", errbacks=[shop.b.si("refund")], delivery_info={})
+    shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    assert shop.ran == []
+    assert len(take_all(shop.app, "refunds")) + len(shop.blocked()) == 2
+
+
+def test_an_errback_that_cannot_be_sent_is_called_and_spares_the_others(make_shop, monkeypatch, caplog):
+    shop = make_shop(None, AT_ONCE)
+
+    def refuse(*args, **options):
+        raise OperationalError("the broker is away")
+
+    monkeypatch.setattr(shop.b, "apply_async", refuse)
+    request = Context(id="killed", errbacks=[shop.b.si("refund"), shop.a.si("alert")], delivery_info={})
+    shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    assert shop.ran == ["refund", "alert"]
+    assert "cannot send errback" in caplog.text
+
+
 def test_other_errbacks_still_receive_the_request_and_a_warning(make_shop, warnings):
     shop = make_shop(None, AT_ONCE, tasks={"report": AT_ONCE})
 
@@ -114,6 +143,29 @@ def test_an_item_that_fails_permanently_ends_the_map_with_its_own_error(make_sho
     assert shop.work() == [1, 2, 2, 2]
     assert type(result.result) is ValueError
     assert shop.take_dead_letters() == {result.id: "failed"}
+
+
+def test_a_failed_item_calls_its_handlers(make_shop):
+    shop = make_shop(tasks={"book": AT_ONCE})
+    ids = set()
+
+    class Reporting(celeriac.Task):
+        def on_failure(self, error, task_id, args, kwargs, info):
+            ids.add(task_id)
+            shop.ran.append((type(error), *args, self.request.retries))
+
+        def after_return(self, state, *details):
+            shop.ran.append(state)
+
+    def book(self, seat):
+        ids.add(self.request.id)
+        raise ValueError(seat)
+
+    shop.app.set_current()
+    result = shop.task(book, base=Reporting, bind=True).map("ab").apply_async()
+    assert shop.work() == [(ValueError, "a", 2), "FAILURE"]
+    assert len(ids) == 1
+    assert "in book" in result.traceback
 
 
 @pytest.mark.parametrize(("refused", "deliveries"), [(1, 2), (2, 1)])
