@@ -40,8 +40,6 @@ ROUND_S, ROUNDS_PER_SAMPLE, BLOCK = 10, 3, 30
 TIME_SERIES = ("queue_depths", "stats", "activity", "incident")
 #: The notifier and the console read three hours of activity. `test_simulated_day.py` tests them once that has filled.
 WARMING_UP_MIB = 6
-#: The sender's heap keeps memory that it has freed. A leak shows in its live memory, which has the usual bound.
-FRAGMENTED_MIB = 6
 GROWTH_MIB = 3
 #: Small objects bypass malloc. This many take less than `GROWTH_MIB` at their usual size of up to 100 bytes.
 GROWTH_BLOCKS = 30_000
@@ -167,8 +165,6 @@ def allowed_growth(name: str) -> int:
     """Return by how much a figure of a process may grow, in its own unit."""
     if name in ("RSS MiB: notifier", "RSS MiB: console"):
         return WARMING_UP_MIB
-    if name == "RSS MiB: sender":
-        return FRAGMENTED_MIB
     if name.startswith(("RSS MiB", "live MiB")):
         return GROWTH_MIB
     if name.startswith("live blocks"):

@@ -136,12 +136,14 @@ def canonical_limit_key(app: object, value: object, *, new_call_of: str | None =
     """
     text = key_text(value)
     if new_call_of is not None and len(text) > MAX_KEY_CHARS:
-        raise FlowError(
+        refusal = FlowError(
             "FLOW-090",
             f"the call's key has {len(text):,} characters, and the limit is {MAX_KEY_CHARS:,}. Nothing was sent.",
             at=new_call_of,
             fix="use an id or a digest as the key, instead of the content itself",
         )
+        refusal.sent_nothing = True
+        raise refusal
     # Headers are not encrypted, so they must not reveal an argument that is.
     is_readable = fits_in_key(text, _MAX_KEY_LENGTH) and message_guard_of(app) is None
     return text if is_readable else short_sha256_digest(text)

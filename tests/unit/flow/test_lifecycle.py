@@ -44,6 +44,7 @@ from celeriac.publish.admission import Publication
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import Publisher
+from celeriac.publish.spool import open_spool
 from celeriac.security.encryption import new_key
 from servers.redis_server import running_redis
 from support.messages import take_all
@@ -730,6 +731,8 @@ def test_a_send_that_is_refused_after_spooling_a_call_reports_that_call_as_sent(
     with pytest.raises(PartlySent) as raised:
         send_many([shop.a.s().set(task_id="spooled"), shop.b.s().set(task_id="refused")])
     assert (raised.value.sent, raised.value.unsent) == (("spooled",), ("refused",))
+    take_all(shop.app, "spooling")
+    eventually(lambda: not open_spool(shop.plan).stats().tasks)
 
 
 def test_a_sender_does_not_outwait_its_deadline_for_a_locked_sqlite_store(
