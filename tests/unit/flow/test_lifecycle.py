@@ -41,10 +41,10 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Queue, Security, Sending, SharedLimit, Spool
 from celeriac.publish import NotSent
 from celeriac.publish.admission import Publication
+from celeriac.publish.amqp import open_spool
 from celeriac.publish.errors import PartlySent
 from celeriac.publish.fallback import SpoolOrRaiseFallback
 from celeriac.publish.publisher import Publisher
-from celeriac.publish.spool import open_spool
 from celeriac.security.encryption import new_key
 from servers.redis_server import running_redis
 from support.messages import take_all
