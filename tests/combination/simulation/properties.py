@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 
+from celeriac import Plan
 from simulation.history import Call, History, Observation, Run, Strike
 from simulation.scenario import (
     CANVASES,
@@ -53,7 +54,8 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
         return "succeeded"
     if any(run.outcome == "running" for run in call.runs):
         return None
-    if _dead_letter_reason(history, seen, call) and _may_die(history, call):
+    letter = _dead_letter_reason(history, seen, call)
+    if letter and (_may_die(history, call) or _is_rightly_poison(history, letter)):
         return "dead"
     has_failed = result == "FAILURE" or history.scenario.has("ignore_result") or _has_failed(call)
     if history.scenario.has("no dead letters") and has_failed and _may_die(history, call):
@@ -104,6 +106,14 @@ def _may_die(history: History, call: Call) -> bool:
         # `replace()` and `retry()` raise in the task if they cannot publish.
         or (bool(call.runs) and bool(history.faults))
     )
+
+
+def _is_rightly_poison(history: History, reason: str) -> bool:
+    """Return whether enough workers have crashed for poison. Storing STARTED is part of a run, before the function."""
+    crashes = sum(
+        strike.role.startswith("worker") and strike.kind.startswith("crash") for strike in history.strikes
+    )
+    return reason.startswith("poison") and crashes >= Plan().letters.after
 
 
 def _duplicates(history: History, call: Call) -> list[Call]:
