@@ -250,7 +250,9 @@ def test_tasks_bound_before_the_app_was_adopted_get_the_plans_settings(caplog, b
     adopted(app)
     assert [name for name, task in tasks.items() if task.acks_late] == ["early"]
     assert tasks["early"].reject_on_worker_lost
-    assert "late acknowledgement: shop.early" in caplog.text
+    # Finalizing also binds the shared tasks of other tests.
+    named = caplog.text.partition("late acknowledgement: ")[2]
+    assert [name for name in tasks if f"shop.{name}" in named] == ["early"]
     assert not celery.Task.acks_late
 
 
