@@ -14,6 +14,7 @@ from celeriac.pending.states import BlockedReason
 OUTAGE_WAIT = timedelta(seconds=5)
 #: Marks a `NotNow` from an eager call. For the calling task, it is an ordinary error and not a deferral.
 INLINE = "celeriac_inline"
+_EXITED = "celeriac_exited"
 
 
 class Blocked(NotNow):
@@ -70,15 +71,23 @@ class TaskContinued(Ignore):
     """A child of a `call` has raised `Ignore` after sending another message under its id, so it has not ended."""
 
 
-class TaskExited(WorkerLostError):
-    """The task has raised `SystemExit`. It is not retried. Celery reports such a task with the base class."""
-
-
 class Superseded(Ignore):
     """A newer call runs in place of this message. The argument is its task id, which may be the same."""
 
     def __str__(self) -> str:
         return f"superseded by {self.args[0]}"
+
+
+def exit_error(explanation: str) -> WorkerLostError:
+    """Return the failure of a task that has raised `SystemExit`. Its class is the one that Celery would store."""
+    error = WorkerLostError(explanation)
+    setattr(error, _EXITED, True)
+    return error
+
+
+def is_exit_error(error: BaseException | None) -> bool:
+    """Return whether an error comes from `exit_error`, so that its task is neither retried nor delivered again."""
+    return hasattr(error, _EXITED)
 
 
 def deferral_in(error: BaseException | None) -> NotNow | None:

@@ -24,8 +24,8 @@ from celeriac.flow.exceptions import (
     Superseded,
     TaskContinued,
     TaskDeferred,
-    TaskExited,
     TaskSuspended,
+    is_exit_error,
 )
 from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
@@ -132,7 +132,7 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
     match error:
         case TimeLimitExceeded() if not is_from_task:
             return Failed("timeout", error)
-        case ChildWorkerLost() | TaskExited():
+        case WorkerLostError() if isinstance(error, ChildWorkerLost) or is_exit_error(error):
             return Failed("failed", error)
         case ProcessDied() | WorkerLostError() | MemoryError() | SystemExit() | KeyboardInterrupt():
             return Crashed(error, is_process_lost=True)

@@ -36,8 +36,8 @@ from celeriac.flow.exceptions import (
     Superseded,
     TaskContinued,
     TaskDeferred,
-    TaskExited,
     deferral_in,
+    exit_error,
 )
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.flow.throttling.costs import costs_of_call
@@ -342,7 +342,7 @@ def _run_stages_and_function(run: RunContext, function: Callable[..., object]) -
     except SystemExit as ending:
         if not _is_own_exit(run, ending):
             raise
-        raise _exit_error(run.task, ending) from ending
+        raise exit_error(_explain_exit(run.task, ending)) from ending
     finally:
         is_interrupted = is_tracked and RUNNING.end(delivery)
         if run.steps is not None:
@@ -405,8 +405,8 @@ def _is_own_exit(run: RunContext, ending: SystemExit) -> bool:
     return run.is_in_worker and not isinstance(ending, WorkerShutdown | WorkerTerminate)
 
 
-def _exit_error(task: BoundTask, ending: SystemExit) -> TaskExited:
-    return TaskExited(
+def _explain_exit(task: BoundTask, ending: SystemExit) -> str:
+    return (
         f"{task.name} called sys.exit({ending.code!r}), so it has no result and is not retried. "
         "If it runs a command that exits, catch SystemExit, or pass standalone_mode=False to click."
     )
@@ -421,7 +421,7 @@ def _discard_outcome() -> None:
 def _conclude(run: RunContext, error: Exception | SystemExit) -> None:
     """Raise the exception that stands for a deferral, a retry or a crash. Return if `error` is the run's end."""
     if isinstance(error, SystemExit):
-        # The task was interrupted. Any other exit of its own has become `TaskExited`.
+        # The task was interrupted. Any other exit of its own has become a failure.
         if _is_own_exit(run, error):
             raise ProcessDied(repr(error), requeue=True) from error  # type: ignore[no-untyped-call]
     elif isinstance(error, Superseded):

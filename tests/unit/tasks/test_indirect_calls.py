@@ -218,7 +218,7 @@ def test_a_task_that_exits_fails_once(make_shop, options, kind):
 
     result = shop.task(command, **options).delay()
     assert shop.work() == ["sent"]
-    assert isinstance(result.result, WorkerLostError)
+    assert type(result.result) is WorkerLostError
     assert "command called sys.exit(0)" in str(result.result)
     assert shop.take_dead_letters() == {result.id: "failed"}
 

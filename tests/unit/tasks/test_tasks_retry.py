@@ -6,13 +6,12 @@ from datetime import timedelta
 
 import pytest
 from celery import Celery
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore, Reject, Retry, WorkerLostError
 from hypothesis import given
 from hypothesis import strategies as st
 
 import celeriac
 from celeriac.errors import AppError
-from celeriac.flow.exceptions import TaskExited
 from celeriac.tasks.backoff import exception_classes, next_delay
 from celeriac.tasks.outcomes import ProcessDied
 
@@ -135,7 +134,7 @@ def test_a_bound_task_keeps_its_signature_and_its_self():
         bound.delay()
 
 
-@pytest.mark.parametrize(("error", "in_worker"), [(MemoryError, ProcessDied), (SystemExit, TaskExited)])
+@pytest.mark.parametrize(("error", "in_worker"), [(MemoryError, ProcessDied), (SystemExit, WorkerLostError)])
 @pytest.mark.parametrize("caller", ["worker", "direct", "eager"])
 def test_memory_errors_and_exits_are_converted_only_in_a_worker(error, in_worker, caller):
     app = shop()

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from celeriac.errors import StepError
-from celeriac.flow.exceptions import TaskExited
+from celeriac.flow.exceptions import is_exit_error
 from celeriac.flow.waits.value_types import find_class, reference_to, subclasses_named
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 
@@ -23,7 +23,7 @@ _BUILTIN_FIELDS = {OSError: ("filename", "filename2"), ImportError: ("name", "pa
 
 def is_final(error: BaseException | None) -> bool:
     """Return whether a retry of the task is pointless: this is a misuse, an exit, or a step's stored failure."""
-    return isinstance(error, StepError | TaskExited) or is_handled(error)
+    return isinstance(error, StepError) or is_exit_error(error) or is_handled(error)
 
 
 def is_handled(error: BaseException | None) -> bool:
