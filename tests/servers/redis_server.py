@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import shutil
 import socket
 import subprocess
@@ -56,6 +57,7 @@ def free_port() -> int:
 def _own_ports() -> tuple[socket.socket, Iterator[int]]:
     """Reserve a block of ports for this process by binding the first one, and hand out the others in turn."""
     claim = _first_free(_PORTS[::_BLOCK])
+    atexit.register(claim.close)
     first = claim.getsockname()[1]
     return claim, cycle(range(first + 1, first + _BLOCK))
 

@@ -7,6 +7,7 @@ pytest's marker in its environment: servers, workers and their children. `mark_d
 
 from __future__ import annotations
 
+import atexit
 import os
 import subprocess
 import sys
@@ -31,6 +32,13 @@ def mark_descendants() -> None:
         env={name: value for name, value in os.environ.items() if name != VARIABLE},
     )
     _kept.append(ours)
+    atexit.register(_dismiss, ours)
+
+
+def _dismiss(janitor: subprocess.Popen[bytes]) -> None:
+    """Close the pipe at a normal exit, and let the janitor finish. A forked child may still hold the pipe."""
+    with suppress(subprocess.TimeoutExpired):
+        janitor.communicate(timeout=5)
 
 
 def register_process(process_id: int) -> None:

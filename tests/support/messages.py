@@ -6,6 +6,9 @@ from typing import Any
 
 from celery import Celery
 
+from celeriac import Plan
+from celeriac.publish.spool import Spool
+
 
 def take_all(app: Celery, queue: str = "") -> list[Any]:
     """Fetch and acknowledge all messages of a queue, which defaults to the queue of unrouted tasks."""
@@ -21,3 +24,9 @@ def take_all(app: Celery, queue: str = "") -> list[Any]:
             taken.append(message)
         reader.close()
     return taken
+
+
+def empty_spool(plan: Plan) -> None:
+    """Delete the spooled tasks, which this process would otherwise report when it exits."""
+    spool = Spool.of(plan)
+    spool.remove([record.number for record in spool.pending_records(0, 1000)])

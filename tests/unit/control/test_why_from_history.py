@@ -20,6 +20,7 @@ from celeriac.plan import Plan, Queue, Sending, Spool
 from celeriac.plan import Records as Kept
 from celeriac.records import DeadLetterStore, Description, Letter, Run, RunError, RunEvent, RunStore
 from celeriac.records.runs import RunRecord, compute_run_outcome
+from support.messages import empty_spool
 
 
 def run(*states, task_id="t-1", mishap=None, **described) -> Run:
@@ -196,4 +197,5 @@ def test_spooled_task_is_found_in_the_spool(tmp_path):
     assert answer.verdict == "waiting"
     assert "waiting in the spool since" in answer.sentence
     assert (answer.pending.state, answer.pending.store) == ("staged", "spool")
+    empty_spool(plan)
     app.close()

@@ -25,6 +25,7 @@ from celeriac.schedule.leadership import beat_lease_name
 from celeriac.schedule.ledger import LedgerEntry, ScheduleLedger, ScheduleState
 from celeriac.schedule.planned import times_from_plan_schedule
 from servers.redis_server import free_port, running_redis
+from support.messages import empty_spool
 from support.waiting import eventually
 
 ONE = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
@@ -167,6 +168,7 @@ def test_old_tasks_in_the_spool_are_reported(system, monkeypatch):
     monkeypatch.setattr(waiting, "_PUBLISH_WITHIN_S", -1.0)
     (found,) = shop.found("spool-waiting")
     assert (found.level, found.facts["tasks"]) == ("trouble", 1)
+    empty_spool(shop.plan)
 
 
 def test_old_tasks_in_the_outbox_are_reported(system, monkeypatch, tmp_path):
