@@ -586,6 +586,7 @@ def _check_newest_wins(history: History) -> Iterator[str]:
         return
     for runs in _by_limit(history, by_tenant=True):
         newest = None
+        newest_started_at = 0.0
         for run in runs:
             call = run.calls[0]
             if call.send.form != "plain" or call.is_replayed or call.send.behaviour == "replaces itself":
@@ -596,10 +597,14 @@ def _check_newest_wins(history: History) -> Iterator[str]:
                 earlier.outcome == "suspended" and earlier.ended_at <= run.started_at for earlier in call.runs
             ):
                 continue  # it continues what it had started
-            if newest is not None and call.number < newest.number and call.status == "accepted":
-                yield f"stale: {call} started after the newer {newest}."
-            else:
+            if newest is None or call.number >= newest.number or call.status != "accepted":
                 newest = call
+                newest_started_at = run.started_at
+                continue
+            # Debounced runs may overlap, so two that the store has admitted in order can start in either order.
+            is_race = history.scenario.has("debounce") and run.started_at - newest_started_at <= _LATENCY_S
+            if not is_race:
+                yield f"stale: {call} started after the newer {newest}."
 
 
 def _check_items(history: History) -> Iterator[str]:
