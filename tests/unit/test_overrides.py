@@ -18,6 +18,7 @@ import celeriac
 THEIRS = ("amqp", "billiard", "botocore", "celery", "django", "flower", "kombu", "logging", "redis")
 #: their constructors are called by us alone, or only by keywords
 BUILT_BY_US = {
+    "SteadyQoS",
     "Consumer",
     "DeliveringProducer",
     "LoggedStream",
