@@ -29,7 +29,7 @@ from celeriac.deadletters import (
 )
 from celeriac.deadletters.call import decode_message, load_message
 from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
-from celeriac.deadletters.ordering import find_holds, hand_key_to_sweeper, has_left_key, release_key
+from celeriac.deadletters.ordering import continue_key, find_holds
 from celeriac.errors import BrokerError, CeleriacError, LetterError, PayloadError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
@@ -481,11 +481,7 @@ class DeadLetterService:
                 holds = find_holds(LetterHolds(context), self._records, ids)
             for hold in holds:
                 letter = get_letter_or_raise(self._records, hold.letter)
-                flow = get_flow_control(self._app)
-                if letter.state == "discarded" or has_left_key(flow, hold, letter):
-                    release_key(flow, hold)
-                else:
-                    hand_key_to_sweeper(flow, hold, shortens=False)
+                continue_key(get_flow_control(self._app), hold, letter)
         except CeleriacError as error:
             emit("flow", "flow.sweep_failed", error=error.message)
 

@@ -67,20 +67,27 @@ def find_holds(holds: LetterHolds, records: DeadLetterStore, ids: Collection[str
     return [hold for hold, letter in _pair_with_letters(holds, records, candidates) if letter.id in ids]
 
 
-def has_left_key(flow: FlowControl, hold: LetterHold, letter: Letter) -> bool:
-    """Return whether a dead letter's replay will not use the held turn, as after an edit or a deploy."""
+def continue_key(flow: FlowControl, hold: LetterHold, letter: Letter) -> None:
+    """End a key's wait for a dead letter that this process has just discarded or replayed."""
     message = letter.to_message()
-    if not hold.is_for(message):
-        # Equal failures of two calls share one letter, whose replay cannot use the second call's turn.
-        return True
+    # Equal failures of two calls share one letter, whose replay cannot use the second call's turn.
+    if letter.state == "discarded" or not hold.is_for(message):
+        _release_key(flow, hold)
+        return
     flow.context.lines.load()
     limit = flow.rules.ordered_limit_for(flow.context.policy_for_task(message.name), message)
     if limit is None:
-        return letter.original is not None
-    return message.key is not None and limit.name != flow.holds.limit_of(hold)
+        has_left_key = letter.original is not None
+    else:
+        has_left_key = message.key is not None and limit.name != flow.holds.limit_of(hold)
+    if has_left_key:
+        # After an edit or a deploy, the replay does not use the held turn.
+        _release_key(flow, hold)
+    else:
+        _hand_key_to_sweeper(flow, hold, shortens=limit is None)
 
 
-def release_key(flow: FlowControl, hold: LetterHold) -> None:
+def _release_key(flow: FlowControl, hold: LetterHold) -> None:
     """Start the next call of a key whose dead letter will not run under it."""
     if (reservation := flow.holds.reservation_of(hold)) is not None:
         flow.endings.note_end(task_id_of_ticket(reservation.ticket))
@@ -88,11 +95,12 @@ def release_key(flow: FlowControl, hold: LetterHold) -> None:
     flow.holds.remove(hold)
 
 
-def hand_key_to_sweeper(flow: FlowControl, hold: LetterHold, *, shortens: bool) -> None:
+def _hand_key_to_sweeper(flow: FlowControl, hold: LetterHold, *, shortens: bool) -> None:
     """Make a key wait for the replay of its dead letter, as for any other call.
 
     Args:
-        shortens: Whether the reservation may still be indefinite. Sending a replay has made it an ordinary one.
+        shortens: Whether the reservation may still be indefinite. Sending a replay makes it an ordinary one, but only
+            if the sender's plan orders the task.
     """
     permits = flow.context.permits
     if shortens and (reservation := flow.holds.reservation_of(hold)) is not None:
@@ -116,10 +124,10 @@ def held_keys_chore(app: Celery, records: DeadLetterStore) -> Chore:
             if not hold.is_for(letter.to_message()):
                 continue  # The call's own letter has yet to be recorded.
             if letter.state == "discarded":
-                release_key(flow, hold)
+                _release_key(flow, hold)
             elif letter.state == "replayed":
                 # If the replay has died too, the reservation belongs to the newer letter.
                 letters_of_task[hold.task] -= 1
-                hand_key_to_sweeper(flow, hold, shortens=not letters_of_task[hold.task])
+                _hand_key_to_sweeper(flow, hold, shortens=not letters_of_task[hold.task])
 
     return Chore("holds of ordered keys", check_held_keys)
