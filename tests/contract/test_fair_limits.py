@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
+from celery.exceptions import Ignore
 
 from applications.shop import Shop
 from celeriac import Operator, Policy, Retry, create_app, send_many
@@ -566,9 +567,12 @@ def test_a_missing_call_keeps_its_key_until_it_is_skipped(open_ledger):
     assert eventually(lambda: was_revoked_earlier(ledger.app, missing))
 
 
-@pytest.mark.parametrize("ignores_result", [False, True])
-def test_a_repeated_send_of_an_ended_call_does_not_keep_the_key(open_ledger, ignores_result):
+@pytest.mark.parametrize("ending", ["result", "no result", "Ignore"])
+def test_a_repeated_send_of_an_ended_call_does_not_keep_the_key(open_ledger, ending):
     ledger = open_ledger(**ORDERED)
+    if ending == "Ignore":
+        ledger.errors["a1"] = Ignore()
+    ignores_result = ending == "no result"
     options = {"task_id": "first", "headers": {"celeriac-once": "send:1"}, "ignore_result": ignores_result}
     ledger.send("a1", **options)
     assert ledger.run() == "a1"

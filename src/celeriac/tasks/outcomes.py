@@ -45,7 +45,13 @@ class Succeeded(msgspec.Struct, frozen=True):
 
 
 class Continued(msgspec.Struct, frozen=True):
-    """Only this delivery has ended: the task was retried or replaced, or Celery has dealt with it."""
+    """Only this delivery has ended: the task was retried or replaced, or Celery has dealt with it.
+
+    Attributes:
+        is_replaced: Whether the run has raised `Ignore`, so that only its task id continues, in another call.
+    """
+
+    is_replaced: bool = False
 
 
 class Ignored(msgspec.Struct, frozen=True):
@@ -154,7 +160,7 @@ def outcome_of(error: BaseException, *, is_from_task: bool) -> Outcome:  # noqa:
         case Superseded():
             return Merged(error.args[0])
         case Terminated() | TaskContinued() | Retry():
-            return Continued()
+            return Continued(is_replaced=isinstance(error, TaskContinued))
         case Ignore():
             return Ignored()
     return Failed("failed", error)

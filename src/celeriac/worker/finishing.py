@@ -16,6 +16,7 @@ from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.flow.interventions.revocations import store_endings
+from celeriac.flow.messages import ticket_of
 from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.attempt import may_have_run
 from celeriac.message.validation import PoisonTask
@@ -26,6 +27,7 @@ from celeriac.steps.journals.administration import delete_checkpoints
 from celeriac.streams.writing import end_stream
 from celeriac.system.retry_queue import RetryQueue
 from celeriac.tasks.outcomes import (
+    Continued,
     Crashed,
     Deferred,
     Failed,
@@ -210,7 +212,10 @@ def _end_ordered_call(holder: Holder, outcome: Outcome) -> None:
             pass
         case Succeeded() | Revoked() | Failed(is_dead_letter=False):
             flow.endings.note_end(message.id)
-        case Merged() if _has_ended(flow, message.id):
+        case Ignored() | Continued(is_replaced=True):
+            flow.endings.note_ignored(message)
+            return
+        case Merged() if _has_ended(flow, message):
             pass  # A late copy has taken the key. If the call were unfinished, its other message would need the key.
         case _:
             return
@@ -224,9 +229,9 @@ def _stores_result(flow: FlowControl, message: TaskMessage) -> bool:
     return flow.context.has_result_backend and not is_ignored
 
 
-def _has_ended(flow: FlowControl, task_id: str) -> bool:
+def _has_ended(flow: FlowControl, message: TaskMessage) -> bool:
     with suppress(Exception):  # Each result backend has its own errors. The sweeper asks again.
-        return flow.endings.has_ended(task_id)
+        return flow.endings.has_ended(message.id, message.call or ticket_of(message))
     return False
 
 

@@ -49,9 +49,24 @@ class OrderedCallEndings:
         """Record the end of a call that leaves neither SUCCESS nor REVOKED in the result backend."""
         _note_end(self._context, task_id)
 
-    def has_ended(self, task_id: str) -> bool:
-        """Return whether the end of a call with this id is recorded. Errors of the result backend propagate."""
-        if self._context.store.load_document(_note_key(self._context, task_id)) is not None:
+    def note_ignored(self, message: TaskMessage) -> None:
+        """Record the end of a call that has raised `Ignore`. Its id may not have ended: a replacement inherits it.
+
+        The sweeper knows the call only by its ticket, and a second copy of it can have another ticket.
+        """
+        for name in filter(None, (ticket_of(message), message.call)):
+            self._context.store.compare_and_swap(_ignored_key(self._context, name), ABSENT, b"1", _KEEP_NOTES)
+
+    def has_ended(self, task_id: str, name: str) -> bool:
+        """Return whether the end of a call, or of another with its id, is recorded.
+
+        Errors of the result backend propagate.
+
+        Args:
+            name: The call's name or its ticket.
+        """
+        keys = [_note_key(self._context, task_id), _ignored_key(self._context, name)]
+        if any(note is not None for note in self._context.store.load_documents(keys)):
             return True
         return self._context.read_result_state(task_id) in (states.SUCCESS, states.REVOKED)
 
@@ -90,7 +105,7 @@ class OrderedCallEndings:
         if first and task_id_of_ticket(first[0].ticket) == task_id:
             # A crash has left a copy of the call, which is sent in its place.
             return self._is_in_transit(task_id) is False
-        if not self.has_ended(task_id):
+        if not self.has_ended(task_id, holder.ticket):
             return False
         # Ids can be reused, so the end may be that of an earlier call, while this one has yet to start.
         is_in_transit = self._is_in_transit(task_id)
@@ -138,3 +153,7 @@ def _note_end(context: FlowContext, task_id: str) -> None:
 def _note_key(context: FlowContext, task_id: str) -> str:
     ticket = permit_ticket_of_task_id(task_id)
     return context.names.document_key(f"ended:{short_sha256_digest(ticket)}")
+
+
+def _ignored_key(context: FlowContext, name: str) -> str:
+    return context.names.document_key(f"ended:ignored:{short_sha256_digest(name)}")
