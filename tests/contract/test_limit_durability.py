@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
@@ -19,7 +20,12 @@ import pytest
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Policy
 from celeriac.coordination import ABSENT, open_coordination
-from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
+from celeriac.coordination.permits import (
+    ConcurrencyPermitRequest,
+    ParkedMessage,
+    ParkTaskRequest,
+    Reservation,
+)
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan import Sending
 from servers.pgbouncer_server import running_pgbouncer
@@ -48,8 +54,32 @@ def run_sql(url: str, statement: str) -> list[Any]:
         return cursor.fetchall() if cursor.description else []
 
 
-def make_request(ticket: str) -> ConcurrencyPermitRequest:
-    return ConcurrencyPermitRequest(LIMIT, 1, ticket, 10**15)
+def make_request(ticket: str, capacity: int = 1) -> ConcurrencyPermitRequest:
+    return ConcurrencyPermitRequest(LIMIT, capacity, ticket, 10**15)
+
+
+def confirm_two_reservations(permits: Any, before_change: Callable[[], object]) -> None:
+    permits.reserve_permits([make_request("first", 2), make_request("second", 2)], LONG, LONG)
+    before_change()
+    permits.confirm_reservations([Reservation(LIMIT, "first"), Reservation(LIMIT, "second")], LONG)
+
+
+def publish_two_tasks(permits: Any, before_change: Callable[[], object]) -> None:
+    def publish(_: object, handoffs: Sequence[ParkedMessage]) -> dict[ParkedMessage, timedelta]:
+        before_change()
+        return dict.fromkeys(handoffs, LONG)
+
+    held = [permits.acquire(make_request(ticket, 2), "run", LONG).permit for ticket in ("one", "two")]
+    permits.park_tasks(
+        [ParkTaskRequest(make_request(ticket, 2), "shop/group", b"message") for ticket in ("first", "second")]
+    )
+    assert permits.release_and_publish(held, timedelta(), publish) == []
+
+
+def postpone_sweep(permits: Any, before_change: Callable[[], object]) -> None:
+    permits.acquire(make_request("first"), "run", timedelta())
+    before_change()
+    permits.postpone_sweeps({LIMIT: LONG})
 
 
 @pytest.fixture(scope="module")
@@ -167,6 +197,19 @@ def test_a_permit_and_a_parked_task_survive_a_crash(server: PostgresServer, data
 
 @pytest.mark.slow
 @pytest.mark.full
+@pytest.mark.parametrize("change", [confirm_two_reservations, publish_two_tasks])
+@pytest.mark.parametrize("url", ["direct", "pgbouncer", "least-privilege"], indirect=True)
+def test_confirmations_survive_a_crash(
+    server: PostgresServer, database: str, url: str, change: Callable[..., None]
+) -> None:
+    with closing(open_coordination(url)) as store, ExitStack() as crash:
+        change(store.permits, lambda: crash.enter_context(crashing_afterwards(server)))
+    stored = run_sql(database, "SELECT who, run, message FROM celeriac.celeriac_permits ORDER BY who")
+    assert stored == [("first", None, None), ("second", None, None)]
+
+
+@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("count", [2, 3], ids=["queued", "parked"])
 def test_a_limited_send_survives_a_crash(
     server: PostgresServer, database: str, make_shop: MakeShop, count: int
@@ -198,6 +241,31 @@ def test_callers_of_one_limit_wait_for_the_standby_together(
             assert not second.done()
         assert first.result().permit
         assert not second.result().permit
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.parametrize("change", [confirm_two_reservations, publish_two_tasks, postpone_sweep])
+@pytest.mark.parametrize("url", ["direct", "pgbouncer", "least-privilege"], indirect=True)
+def test_a_limit_is_not_locked_while_a_change_waits_for_the_standby(
+    server: PostgresServer, url: str, pause_standby: Callable[[], Any], change: Callable[..., None]
+) -> None:
+    with closing(open_coordination(url)) as store, ThreadPoolExecutor() as threads, ExitStack() as pause:
+        is_paused = threading.Event()
+
+        def start_pause() -> None:
+            pause.enter_context(pause_standby())
+            is_paused.set()
+
+        changing = threads.submit(change, store.permits, start_pause)
+        eventually(is_paused.is_set)
+        wait_for_commits(server, 1)
+        acquiring = threads.submit(store.permits.acquire, make_request("third"), "run", LONG)
+        wait_for_commits(server, 2)
+        assert not changing.done()
+        pause.close()
+        changing.result()
+        acquiring.result()
 
 
 @pytest.mark.slow

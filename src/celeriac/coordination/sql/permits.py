@@ -56,7 +56,7 @@ class SqlPermitStore(SqlPermitReader):
 
     def confirm_reservations(self, reservations: Sequence[Reservation], ttl: timedelta) -> None:
         for chunk in split_into_chunks(reservations):
-            with self._database.transaction(survives_power_loss=False) as transaction:
+            with self._database.transaction(survives_power_loss=False, unlocks_early=True) as transaction:
                 _lock_if_several(transaction, [item.limit for item in chunk])
                 for name, ticket in chunk:
                     transaction.add(
@@ -138,9 +138,9 @@ class SqlPermitStore(SqlPermitReader):
         if not 0 < len(handoffs) < MAX_HANDOFFS:
             return handoffs
         try:
-            with self._database.transaction() as transaction:
+            # A single hand-off locks no limit.
+            with self._database.transaction(unlocks_early=len(handoffs) > 1) as transaction:
                 published = publish(cast("SharedTransaction", transaction), handoffs)
-                # A lock would last until the commit has reached the disk.
                 _lock_if_several(transaction, [handoff.limit for handoff in published])
                 for handoff, ttl in published.items():
                     transaction.add(sql.CONFIRM_HANDOFF, **handoff._asdict(), ttl_s=ttl.total_seconds())
@@ -165,7 +165,7 @@ class SqlPermitStore(SqlPermitReader):
     def postpone_sweeps(self, delays: Mapping[str, timedelta]) -> None:
         if not delays:
             return
-        with self._database.transaction(survives_power_loss=False) as transaction:
+        with self._database.transaction(survives_power_loss=False, unlocks_early=True) as transaction:
             for name in sorted(delays):
                 transaction.add(sql.POSTPONE_SWEEP, limit=name, delay_s=delays[name].total_seconds())
 

@@ -47,7 +47,7 @@ _FAIL_IF_LATE = f"SELECT (CASE WHEN {_CLOCK} > $1 THEN '{_LATE}' END)::int"
 _BUFFERED_BYTES = 64 * 1024
 #: The statements are prepared. With these settings, their plans depend neither on statistics nor on parameters.
 _PLANNER_SETTINGS = {**INDEX_SETTINGS, "plan_cache_mode": "force_generic_plan"}
-_SKIP_DISK = "SELECT set_config('synchronous_commit', 'off', true)"
+_SKIP_DISK = {"synchronous_commit": "off"}
 #: A commit waits only if its transaction has written. Whoever locks a limit has the privileges for these statements.
 _INSERT_FILLER = "INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, 0, 'infinity')"
 _DELETE_FILLER = "DELETE FROM celeriac_limits WHERE name = :name"
@@ -66,7 +66,7 @@ class PipelinedTransaction:
         self._unlocks_early = unlocks_early
         self._commit_index: int | None = None
         self._settings = _pooler_settings(session, schema)
-        self._add_settings()
+        self._add_settings(self._settings | _SKIP_DISK if unlocks_early else self._settings)
 
     def add(self, statement: str, **values: object) -> Reply:
         numbered, names = _number_parameters(statement)
@@ -109,15 +109,14 @@ class PipelinedTransaction:
             # Replies find their results by index.
             del self._results[check_at]
 
-    def _add_settings(self) -> None:
-        self.add(_apply_settings(*self._settings), **self._settings)
+    def _add_settings(self, settings: Mapping[str, str]) -> None:
+        self.add(_apply_settings(*settings), **settings)
 
     def _add_early_commit(self) -> None:
         """Commit without waiting for the disk, and begin the transaction whose commit waits instead."""
-        self.add(_SKIP_DISK)
         # Between unchained transactions, a pooler could switch to a server that has lost the first one in a crash.
         self._commit_index = self._append("COMMIT AND CHAIN", ())
-        self._add_settings()
+        self._add_settings(self._settings)
         name = uuid4().hex
         self.add(_INSERT_FILLER, name=name)
         self.add(_DELETE_FILLER, name=name)
