@@ -9,7 +9,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
@@ -103,7 +103,6 @@ class PlanKeyField(msgspec.Struct, frozen=True, kw_only=True):
 @cache
 def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, PlanKeyField]:
     """Return the fields of a table of the plan, by name."""
-    hints = get_type_hints(struct, include_extras=True)
     fields = {}
     for field in msgspec.structs.fields(struct):
         if struct is Plan and field.name in _COMPUTED_PLAN_FIELDS:
@@ -114,7 +113,7 @@ def table_fields_by_name(struct: type[msgspec.Struct]) -> dict[str, PlanKeyField
             default = factory()
         fields[field.name] = PlanKeyField(
             name=field.name,
-            kind=field_type_from_annotation(hints[field.name]),
+            kind=field_type_from_annotation(field.type),
             required=default is msgspec.NODEFAULT,
             default=None if default is msgspec.NODEFAULT else default,
         )
