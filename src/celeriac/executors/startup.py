@@ -9,6 +9,9 @@ from typing import Any
 from celery import signals
 from celery.concurrency import get_implementation
 
+# Senders omit these two. A worker imports them before its pool forks, and before a deploy can replace its code.
+import celeriac.pending.results
+import celeriac.schedule  # noqa: F401
 from celeriac.compat.source_digests import UNTESTED_CELERY_FIX, describe_untested_celery
 from celeriac.compat.worker import make_event_dispatcher_thread_safe, make_shutdown_signal_lock_reentrant
 from celeriac.errors import AppError

@@ -3,14 +3,8 @@
 Every store's implementation is in `celeriac.app.pending`.
 """
 
-from celeriac.pending.results import (
-    PendingCounts,
-    TaskExportResult,
-    TaskLookupResult,
-    TaskRemovalResult,
-    TaskScanResult,
-    UnavailableStore,
-)
+from typing import TYPE_CHECKING
+
 from celeriac.pending.states import BlockedReason, FinishedState, PendingState
 from celeriac.pending.store import (
     PendingCount,
@@ -21,6 +15,17 @@ from celeriac.pending.store import (
     TaskFilter,
     UnsupportedOperation,
 )
+from celeriac.system.exports import lazy_exports
+
+if TYPE_CHECKING:
+    from celeriac.pending.results import (
+        PendingCounts,
+        TaskExportResult,
+        TaskLookupResult,
+        TaskRemovalResult,
+        TaskScanResult,
+        UnavailableStore,
+    )
 
 __all__ = [
     "BlockedReason",
@@ -40,3 +45,6 @@ __all__ = [
     "UnavailableStore",
     "UnsupportedOperation",
 ]
+
+# A process that only sends never searches the stores.
+__getattr__ = lazy_exports(__name__, ".results")

@@ -21,6 +21,8 @@ def ship():
 ship.delay()
 print(*sys.modules)
 """
+#: Modules that a sender omits, and that a pool process may need.
+PRELOADED_BY_WORKERS = {"celeriac.pending.results", "celeriac.schedule"}
 UNUSED_PACKAGES = {
     *(
         "alembic",
@@ -33,6 +35,11 @@ UNUSED_PACKAGES = {
         "sqlalchemy",
         "starlette",
     ),
+    *PRELOADED_BY_WORKERS,
+    "celeriac.app.checks",
+    "celeriac.app.deployment",
+    "celeriac.app.pending",
+    "celeriac.app.services",
     "celeriac.cli",
     "celeriac.console",
     "celeriac.control",
@@ -41,11 +48,16 @@ UNUSED_PACKAGES = {
     "celeriac.doctor",
     "celeriac.executors",
     "celeriac.history",
+    "celeriac.integrations",
     "celeriac.onboarding",
+    "celeriac.publish.outbox",
+    "celeriac.steps.looping",
+    "celeriac.supervise",
     "celeriac.transports.postgres",
     "celeriac.transports.rabbitmq",
     "celeriac.transports.sqlite",
     "celeriac.transports.sqs",
+    "celeriac.worker.consumer",
 }
 
 
@@ -55,3 +67,10 @@ def test_a_first_send_to_redis_imports_no_unused_package(redis_server: RedisServ
     imported = set(subprocess.check_output(command, cwd=tmp_path, text=True).split())
     assert "celeriac.transports.redis" in imported
     assert not imported & UNUSED_PACKAGES
+
+
+def test_a_worker_imports_what_senders_omit_before_its_pool_forks(tmp_path: Path) -> None:
+    # A worker imports this module for `worker_init`, which precedes the creation of its pool.
+    command = [sys.executable, "-c", "import sys, celeriac.executors.startup; print(*sys.modules)"]
+    imported = set(subprocess.check_output(command, cwd=tmp_path, text=True).split())
+    assert imported >= PRELOADED_BY_WORKERS
