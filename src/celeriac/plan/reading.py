@@ -213,9 +213,6 @@ def _apply_variables(
         if variables.get(name)
     }
     kept = {key: value for key, value in values.items() if key not in overrides}
-    if kept.get("beat") == {}:
-        # Like an empty [records], an empty [beat] can only be meant to enable its process.
-        kept["beat"] = {"replicas": 1}
     return {**expand_variables(kept, variables, (), report), **overrides}
 
 

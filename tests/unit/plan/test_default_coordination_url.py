@@ -58,7 +58,7 @@ def codes_of(plan: Plan) -> list[str]:
 
 @pytest.mark.parametrize(("broker", "is_local"), [("redis://", False), ("amqp://", True)])
 def test_lease_follows_the_broker_whose_address_the_app_supplies(tmp_path, broker, is_local):
-    (tmp_path / "celeriac.toml").write_text(f'[celeriac]\napp = "shop"\nbroker = "{broker}"\n[beat]\n')
+    text = f'[celeriac]\napp = "shop"\nbroker = "{broker}"\n[beat]\nreplicas = 1\n'
+    (tmp_path / "celeriac.toml").write_text(text)
     plan = read_plan(tmp_path, environ={})
-    assert plan.beat.replicas == 1
     assert ("PLAN-096" in [problem.code for problem in check(plan)]) == is_local

@@ -11,7 +11,8 @@ from celeriac.app.checks.certificates import find_unchecked_certificates
 from celeriac.compat.configuration import uncalled_configuration_handlers
 from celeriac.errors import PlanError
 from celeriac.events import emit
-from celeriac.plan import Beat
+from celeriac.plan import Beat, Plan
+from celeriac.plan.check import locations_in_plan
 from celeriac.runtime import runtime_of
 from celeriac.tasks.stages import policy_of
 
@@ -92,7 +93,7 @@ def _find_unsent_schedules(app: Celery) -> Iterator[PlanError]:
     plan = runtime_of(app).plan
     if plan.schedules or plan.beat.replicas is not None:
         return
-    if plan.beat != Beat() and app.conf.beat_schedule:
+    if app.conf.beat_schedule and _has_beat_table(plan):
         yield PlanError(
             "PLAN-414",
             "the app has schedules in its code, but [beat] sets no replicas, so `celeriac up` starts no beat for them.",
@@ -100,3 +101,8 @@ def _find_unsent_schedules(app: Celery) -> Iterator[PlanError]:
             fix="add replicas = 1, or replicas = 0 if a beat runs elsewhere",
             severity="warning",
         )
+
+
+def _has_beat_table(plan: Plan) -> bool:
+    # An empty table has only the default values, so it shows only in the file.
+    return plan.beat != Beat() or locations_in_plan(plan).line_number_for_sorting(("beat",)) > 0

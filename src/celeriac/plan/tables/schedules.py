@@ -91,9 +91,8 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     lease: How long the leader may be unresponsive before another process takes over.
     deadline: How late an occurrence may be sent. After that, it counts as missed and `catch_up` applies.
-    replicas: The number of beat processes that `celeriac up` starts. Defaults to 1 if the plan has schedules, or if
-        this table is empty. Set it to 1 if your schedules are defined only in code, or if a rendered deployment stores
-        schedules at run time.
+    replicas: The number of beat processes that `celeriac up` starts. Defaults to 1 if the plan has schedules. Set it
+        to 1 if your schedules are defined only in code, or if a rendered deployment stores schedules at run time.
     """
 
     lease: Annotated[timedelta, RangeConstraint(1, 3600)] = timedelta(seconds=10)
