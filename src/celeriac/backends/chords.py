@@ -11,7 +11,7 @@ the redelivered part publishes the body again.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
@@ -29,8 +29,12 @@ from celeriac.backends.base import Payload, ResultBackend
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
 from celeriac.backends.order import TaskAttempt, writing_attempt
-from celeriac.backends.successors import DownstreamTask, last_tasks_of_canvas, read_downstream_tasks_header
-from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.backends.successors import (
+    DownstreamTask,
+    first_tasks_of_canvas,
+    last_tasks_of_canvas,
+    read_downstream_tasks_header,
+)
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
 from celeriac.message.keys import noting_keys, release_keys
@@ -444,23 +448,11 @@ def compute_dedup_keys_for_body(body: Signature, group_id: str) -> tuple[Signatu
     The key is `chord:<group id>` if the body starts with one task, and otherwise `chord:<group id>:<index>`.
     """
     copy = body.clone()
-    first = _first_tasks_of_signature(copy)
+    first = first_tasks_of_canvas(copy)
     if len(first) == 1:
         return copy, [(f"{wire.CHORD_ONCE}{group_id}", first[0])]
     # Use the index, because the tasks of an unfrozen body get new ids each time it is sent.
     return copy, [(f"{wire.CHORD_ONCE}{group_id}:{index}", task) for index, task in enumerate(first)]
-
-
-def _first_tasks_of_signature(signature: Any) -> list[Any]:
-    if isinstance(signature, CHAIN):
-        signature.tasks = _as_signatures(signature.tasks)
-        return _first_tasks_of_signature(signature.tasks[0])
-    if isinstance(signature, CHORD) and not isinstance(signature.tasks, list | tuple):
-        return _first_tasks_of_signature(signature.tasks)
-    if isinstance(signature, CHORD | group):
-        signature.tasks = _as_signatures(signature.tasks)
-        return [first for task in signature.tasks for first in _first_tasks_of_signature(task)]
-    return [signature]
 
 
 def _remove_errbacks_of_enclosing_chord(body: Signature) -> None:
@@ -481,8 +473,3 @@ def _remove_errbacks_of_enclosing_chord(body: Signature) -> None:
 
 def _errbacks_of_signature(signature: Mapping[str, Any]) -> list[Any]:
     return list(maybe_list(signature["options"].get("link_error")) or ())
-
-
-def _as_signatures(tasks: Iterable[Any]) -> list[Any]:
-    # The members of a deserialized signature are plain dicts.
-    return [maybe_signature(task) for task in tasks]

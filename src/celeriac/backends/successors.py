@@ -1,11 +1,14 @@
-"""The tasks of a canvas that will not run because an earlier task has failed."""
+"""The first and last tasks of a canvas, and those that will not run because an earlier task has failed."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from celery.canvas import group, maybe_signature
+
+from celeriac.compat.celery import CHAIN, CHORD
 from celeriac.message import TaskMessage
 
 #: Keeps the header far below RabbitMQ's frame size.
@@ -18,6 +21,19 @@ class DownstreamTask(NamedTuple):
     task_id: str
     group_id: str | None = None
     group_index: int | None = None
+
+
+def first_tasks_of_canvas(signature: Any) -> list[Any]:
+    """Return the tasks that a signature sends first. Changing one of them changes the signature."""
+    if isinstance(signature, CHAIN):
+        signature.tasks = _as_signatures(signature.tasks)
+        return first_tasks_of_canvas(signature.tasks[0]) if signature.tasks else []
+    if isinstance(signature, CHORD) and not isinstance(signature.tasks, list | tuple):
+        return first_tasks_of_canvas(signature.tasks)
+    if isinstance(signature, CHORD | group):
+        signature.tasks = _as_signatures(signature.tasks)
+        return [first for task in signature.tasks for first in first_tasks_of_canvas(task)]
+    return [signature]
 
 
 def last_tasks_of_canvas(signature: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
@@ -58,3 +74,8 @@ def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamT
         return [DownstreamTask(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
     except (KeyError, TypeError, ValueError, RecursionError):
         return []
+
+
+def _as_signatures(tasks: Iterable[Any]) -> list[Any]:
+    # The members of a deserialized signature are plain dicts.
+    return [maybe_signature(task) for task in tasks]

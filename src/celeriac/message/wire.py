@@ -31,6 +31,8 @@ HELD_ONCE = "held:"
 #: Put before the key of a send whose task is parked instead of published. Brokers compare keys without it, because
 #: another attempt at that send may have published the task.
 PARKED_ONCE = HELD_ONCE + "parked:"
+#: The prefix of the idempotency keys of errbacks, which continue accepted work too.
+ERRBACK_ONCE = HELD_ONCE + "errback:"
 #: The prefixes of the idempotency keys of a `call`'s children, a chord's body and a scheduled run.
 CALL_ONCE = "call:"
 CHORD_ONCE = "chord:"

@@ -75,6 +75,19 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
     return request if has_returned or is_own or _IS_REPLACING.get() else None
 
 
+def take_detour(messages: Sequence[TaskMessage], detour: Detour | None) -> bool:
+    """Give messages that a full queue has refused another route to it. Return whether any of them has got one."""
+    if detour is None:
+        return False
+    is_rerouted = False
+    for message in messages:
+        if not message.exchange and (route := detour(message.queue)) is not None:
+            message.exchange, message.routing_key = route
+            message.declare = ()
+            is_rerouted = True
+    return is_rerouted
+
+
 class _Refused(Exception):
     def __init__(self, error: Exception, left: Sequence[Sequence[TaskMessage]]) -> None:
         self.unsent = [message for batch in left for message in batch]
@@ -149,9 +162,5 @@ class Continuation:
         self, error: Exception, queue: str, *, left: Sequence[Sequence[TaskMessage]], **_: Any
     ) -> NoReturn:
         # If every slot waited for room in a queue that this worker consumes, nothing would make room.
-        if (detour := self._detour()) is not None:
-            for message in left[0]:
-                if not message.exchange and (route := detour(message.queue)) is not None:
-                    message.exchange, message.routing_key = route
-                    message.declare = ()
+        take_detour(left[0], self._detour())
         raise _Refused(error, left)

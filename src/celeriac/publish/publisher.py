@@ -42,7 +42,7 @@ from celeriac.publish.admission import (
     is_subject_to_max_length,
 )
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
-from celeriac.publish.continuations import Continuation, find_continued_request
+from celeriac.publish.continuations import Continuation, find_continued_request, take_detour
 from celeriac.publish.fallback import (
     CURRENT_OUTBOX_BLOCK,
     SpoolOrRaiseFallback,
@@ -54,7 +54,7 @@ from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.naming import name_call
 from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, MIN_PAUSE_S, Send
 from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
-from celeriac.runtime import flow_of, keep_keys_s, max_length_of, overflow_actions_by_queue
+from celeriac.runtime import flow_of, keep_keys_s, max_length_of
 from celeriac.security import message_guard_of
 from celeriac.system.deadlines import deadline, transfer_time_s, waiting_clock
 from celeriac.transports.confirmed import PartlyRejected
@@ -415,20 +415,23 @@ class Publisher(ValidatingProducer):
             self._refuse_batches_that_never_fit(batches)
         self.publish_batches_with_retries(batches, send)
 
+    @property
+    def _has_spool(self) -> bool:
+        return isinstance(self.fallback, SpoolOrRaiseFallback) and self.fallback.spool is not None
+
     def _refuse_batches_that_never_fit(self, batches: Sequence[Sequence[TaskMessage]]) -> None:
         """Raise `QueueFull` for an atomic batch that is larger than its queue, instead of waiting for room."""
         if not self._has_atomic_batches or CURRENT_OUTBOX_BLOCK.get() is not None:
             return
+        if self._has_spool:
+            return  # During an outage, the spool accepts such a batch, and later forwards it in parts.
         for batch in batches:
             if len(batch) == 1:
                 continue
             counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
             for queue, count in counts.items():
                 max_length = max_length_of(self._app, queue)
-                if max_length is None or count <= max_length:
-                    continue
-                # The spool forwards a batch in parts.
-                if overflow_actions_by_queue(self._app).get(queue) != "spool":
+                if max_length is not None and count > max_length:
                     error = queue_too_small_error(queue, count, max_length)
                     self.fallback.on_queue_full(error, queue, sent=[], left=[batch])
 
@@ -569,13 +572,12 @@ class Publisher(ValidatingProducer):
             NotSent: If the store stays unavailable.
             CoordinationError: Instead and at once, if the call must be accepted anyway.
         """
-        has_spool = isinstance(self.fallback, SpoolOrRaiseFallback) and self.fallback.spool is not None
         with ExitStack() as stack:
             if self._collection is None:
                 send = self.begin_send()
             else:
                 send = stack.enter_context(self._collection.preparing_task())
-            if has_spool or is_in_outbox_block() or follows_from_a_task():
+            if self._has_spool or is_in_outbox_block() or follows_from_a_task():
                 read(send)
                 return
             try:
@@ -625,6 +627,8 @@ class Publisher(ValidatingProducer):
                 self._attempt(waiting[0], send)
             except PartlyRejected as refused:  # Only RabbitMQ accepts part of a batch.
                 sent += _remove_accepted(waiting, refused)
+                if not refused.lacks_queue and self._reroute_errbacks(waiting[0]):
+                    continue
                 # A queue that is still being created can reject messages too.
                 was_queue_missing |= refused.lacks_queue
                 may_wait = was_queue_missing or self._all_queues_block_when_full(waiting[0])
@@ -716,6 +720,13 @@ class Publisher(ValidatingProducer):
         if max_retries is not None and send.failures > max_retries:
             return True
         return not send.has_time_for(needed_s)
+
+    def _reroute_errbacks(self, refused: Sequence[TaskMessage]) -> bool:
+        """Route errbacks around their full queue. Those of a killed task have no slot in which to wait for room."""
+        errbacks = [message for message in refused if (message.once or "").startswith(wire.ERRBACK_ONCE)]
+        if not (errbacks and self._continues_tasks):
+            return False
+        return take_detour(errbacks, self._detour())
 
     def _all_queues_block_when_full(self, messages: Sequence[TaskMessage]) -> bool:
         # A retry continues accepted work, so it waits for room instead of being rejected.

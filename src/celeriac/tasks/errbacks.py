@@ -1,9 +1,9 @@
-"""Sends an immutable errback as a task, if its task has a policy.
+"""Sends an immutable errback as a task if its task has a policy, and lets every errback enter a full queue.
 
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
-would have no limit, no retry and no dead letter. It is still better than none, so an errback that cannot be sent is
-left to Celery.
+would have no limit, no retry and no dead letter. It is still better than none, so an errback is left to Celery if it
+cannot be sent, or if no worker is known to consume its queue.
 """
 
 from __future__ import annotations
@@ -14,13 +14,16 @@ from typing import Any, cast
 from uuid import uuid4
 
 from celery import Celery
+from celery.app.task import Context
 from celery.canvas import Signature
 from celery.exceptions import Reject
 
+from celeriac.backends.successors import first_tasks_of_canvas
 from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
+from celeriac.runtime import runtime_of
 from celeriac.tasks.stages import NO_POLICY, policy_of
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
@@ -36,39 +39,69 @@ def apply_policies_to_errbacks(app: Celery) -> None:
 
 
 def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseException, trace: Any) -> None:
-    left_to_celery = []
-    for link in request.errbacks:
-        errback = app.signature(link)
-        if not errback.immutable or _task_with_policy(app, errback) is None:
-            _warn_if_called_as_function(app, errback)
-            left_to_celery.append(link)
-        elif not _try_to_send(errback, request):
-            left_to_celery.append(link)
-    if len(left_to_celery) == len(request.errbacks):
+    # An application may pass an object whose errbacks cannot be replaced.
+    if not isinstance(request, Context):
         stock(request, error, trace)
         return
-    others = copy(request)
+    others: Any = copy(request)
+    left_to_celery = []
+    for link in others.errbacks:
+        errback = _as_accepted_work(app.signature(link))
+        if not errback.immutable or _task_with_policy(app, errback) is None:
+            _warn_if_called_as_function(
+                app, errback, "link it with .si(), or give it only the task id as a parameter"
+            )
+            left_to_celery.append(errback)
+        elif not _try_to_send(app, errback, request):
+            left_to_celery.append(errback)
     others.errbacks = left_to_celery
     stock(others, error, trace)
 
 
-def _try_to_send(errback: Signature, request: Any) -> bool:
+def _as_accepted_work(errback: Signature) -> Signature:
+    """Return a copy of an errback whose first messages a full queue accepts.
+
+    If they waited for room, they could occupy the slot that would make room. Those of a killed task would be lost.
+    """
+    marked = errback.clone()
+    for task in first_tasks_of_canvas(marked):
+        message = TaskMessage(headers=dict(task.options.get("headers") or {}))
+        message.once = wire.ERRBACK_ONCE + uuid4().hex
+        task.set(headers=message.headers)
+    return marked
+
+
+def _try_to_send(app: Celery, errback: Signature, request: Any) -> bool:
     """Send an errback as a task, and return whether that has worked."""
     family = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if (request.delivery_info or {}).get("is_eager"):
         errback.apply(**family)
         return True
-    # It continues accepted work. If it waited for room, it could occupy the slot that would make room.
-    message = TaskMessage(headers=dict(errback.options.get("headers") or {}))
-    message.once = wire.HELD_ONCE + uuid4().hex
     try:
-        errback.apply_async(headers=message.headers, **family)
+        if is_called_as_function(errback) and not _has_worker(app, errback):
+            _warn_if_called_as_function(app, errback, "route it to a queue that a pool of the plan consumes")
+            return False
+        errback.apply_async(**family)
     except Reject:
         raise  # The worker is stopping, and requeues the failed task.
     except Exception as error:
         emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
         return False
     return True
+
+
+def _has_worker(app: Celery, errback: Signature) -> bool:
+    """Return whether this worker, or a pool that may have replicas, consumes the queue of an errback."""
+    consumed = set(app.amqp.queues.consume_from)
+    for pool in runtime_of(app).plan.pools.values():
+        if pool.replica_range.max > 0:
+            consumed.update(pool.queues)
+    task = errback.type
+    options = {"queue": getattr(task, "queue", None), **errback.options}
+    route = app.amqp.router.route(options, task.name, errback.args, errback.kwargs, task)
+    # A route may set only a priority, for example.
+    queue = route.get("queue") or app.amqp.default_queue
+    return queue.name in consumed
 
 
 def _task_with_policy(app: Celery, errback: Signature) -> BoundTask | None:
@@ -80,12 +113,9 @@ def _task_with_policy(app: Celery, errback: Signature) -> BoundTask | None:
     return task
 
 
-def _warn_if_called_as_function(app: Celery, errback: Signature) -> None:
+def _warn_if_called_as_function(app: Celery, errback: Signature, fix: str) -> None:
     task = _task_with_policy(app, errback)
     if task is not None and is_called_as_function(errback):
         warn_of_unapplied_policy(
-            task,
-            _EXPECTED_KEYS,
-            called_as="an errback that receives the request and the exception",
-            fix="link it with .si(), or give it only the task id as a parameter",
+            task, _EXPECTED_KEYS, called_as="an errback that Celery calls as a function", fix=fix
         )

@@ -353,6 +353,18 @@ def test_spooled_batch_that_is_longer_than_its_queue_is_sent_in_parts(
     assert _kept(app) == 0
 
 
+@pytest.mark.parametrize("when_full", ["block", "reject"])
+def test_batch_that_is_longer_than_its_queue_is_spooled_during_an_outage(
+    by_hand: None, when_full: Any, tmp_path: Path
+) -> None:
+    queues = {"small": Queue(max_length=2, when_full=when_full)}
+    app = _app(f"redis://{AWAY}/0", tmp_path, spool=Spool(), queues=queues)
+    send_many([app.tasks["away.add"].s()] * 3)
+    assert _kept(app) == 3
+    spool = open_spool(app.celeriac.plan)
+    spool.remove([record.number for record in spool.pending_records(0, 10)])
+
+
 def test_unconfirmed_batch_that_could_have_fit_is_not_split(by_hand: None, tmp_path: Path) -> None:
     queues = {"small": Queue(max_length=2, when_full="spool")}
     app = _app(

@@ -12,6 +12,8 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery, group
+from celery.app.task import Context
+from celery.exceptions import WorkerLostError
 
 from celeriac import NotSent, PartlySent, Plan, Queue, create_app, send_many
 from celeriac.errors import QueueFull
@@ -21,6 +23,7 @@ from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from celeriac.publish.shared import SharedPublisher
 from faults.refusing import AWAY
+from support.waiting import eventually
 
 
 @pytest.fixture
@@ -99,6 +102,19 @@ def test_full_queue_that_rejects_raises_queue_full(make: Any, name: str) -> None
         add.delay()
     assert raised.value.queue == name
     assert _waits(app, name) == 3
+
+
+def test_errback_of_a_killed_task_enters_a_full_queue_once_that_has_room(make: Any, name: str) -> None:
+    app = make(queues={name: Queue(max_length=1, when_full="reject")})
+    add = app.tasks["rabbits.add"]
+    add.delay()
+    request = Context(id="killed", errbacks=[add.s()], delivery_info={})
+    app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    with app.connection_for_read() as connection:
+        channel = connection.default_channel
+        assert channel.basic_get(name, no_ack=True).headers["parent_id"] is None
+        errback = eventually(lambda: channel.basic_get(name, no_ack=True), within=240)
+    assert errback.headers["parent_id"] == "killed"
 
 
 def test_partly_rejected_batch_names_the_rejected_tasks(make: Any, name: str) -> None:

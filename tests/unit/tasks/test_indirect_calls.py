@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import sys
 from datetime import timedelta
 
 import pytest
+from celery import chord, group
 from celery.app.task import Context
 from celery.exceptions import WorkerLostError
 from kombu.exceptions import OperationalError
@@ -87,6 +89,47 @@ def test_a_full_queue_accepts_an_immutable_errback(make_shop, more):
     shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
     assert shop.ran == []
     assert len(take_all(shop.app, "refunds")) + len(shop.blocked()) == 2
+
+
+@pytest.mark.parametrize(("form", "count"), [("task", 1), ("chain", 1), ("group", 2), ("chord", 2)])
+def test_a_full_queue_accepts_a_killed_tasks_errback_that_has_no_policy(make_shop, form, count):
+    queues = {"default": celeriac.Queue(), "alerts": celeriac.Queue(max_length=1, when_full="reject")}
+    shop = make_shop(queues=queues)
+
+    def alert(self, task_id): ...
+
+    shop.app.conf.task_routes = {"alert": {"queue": "alerts"}}
+    task = shop.task(alert, bind=True)
+    task.delay("filler")
+    forms = {
+        "task": task.s(),
+        "chain": task.si("killed") | task.si("later"),
+        "group": group(task.s(), task.s()),
+        "chord": chord([task.s(), task.s()], task.s()),
+    }
+    errbacks = json.loads(json.dumps([forms[form]]))
+    request = Context(id="killed", errbacks=errbacks, delivery_info={})
+    shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    arguments = [message.payload[0] for message in take_all(shop.app, "alerts")]
+    assert arguments == [["filler"]] + [["killed"]] * count
+
+
+@pytest.mark.parametrize(("replicas", "is_sent"), [(None, False), (0, False), (1, True)])
+def test_an_immutable_errback_is_called_in_place_if_no_worker_would_run_it(
+    make_shop, warnings, replicas, is_sent
+):
+    queues = {"default": celeriac.Queue(), "refunds": celeriac.Queue()}
+    pools = {}
+    if replicas is not None:
+        pools["main"] = celeriac.Pool(queues=("default",))
+        pools["refunds"] = celeriac.Pool(queues=("refunds",), replicas=replicas)
+    shop = make_shop(None, Policy(queue="refunds", retry=Retry()), queues=queues, pools=pools)
+    shop.app.amqp.queues.select(["default"])  # A worker's -Q does this.
+    request = Context(id="charge", errbacks=[shop.b.si("refund")], delivery_info={})
+    shop.app.backend.mark_as_failure("charge", ValueError(), request=request)
+    assert len(take_all(shop.app, "refunds")) == is_sent
+    assert shop.ran == ([] if is_sent else ["refund"])
+    assert len(warnings()) == len(shop.ran)
 
 
 def test_an_errback_that_cannot_be_sent_is_called_and_spares_the_others(make_shop, monkeypatch, caplog):
