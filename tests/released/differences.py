@@ -23,6 +23,7 @@ LEFT_OUT = {
     "integration/worker/test_celery_suite.py": _OTHER_SOURCE,
     "integration/worker/test_work_budget.py": "It counts private calls, and the current suite has its own budget.",
     "unit/cli/test_reference_current.py": _REPOSITORY,
+    "unit/compat/test_monkey_patches.py": _REPOSITORY,
     "unit/compat/test_private_names.py": _REPOSITORY,
     "unit/test_architecture_page.py": _REPOSITORY,
     "unit/test_benchmark_load.py": _REPOSITORY,
@@ -65,6 +66,10 @@ EXPECTED: dict[str, Difference] = {
             'package.json-  "worker": "celery -A shop worker -Q high,low -c 4",',
         )
     },
+    "test_tasks_run_inline_and_can_be_asserted_on": Difference(
+        "{'passed': 12",
+        "One of its tests expects a task that calls `sys.exit()` to run three times. It now fails once.",
+    ),
     "test_client_app_without_tasks_is_not_reported": Difference(
         "PLAN-413", "Its `@shared_task` has no app, of which `check` now warns."
     ),
