@@ -18,7 +18,7 @@ from celery.exceptions import BackendGetMetaError, BackendStoreError
 from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
-from celeriac.compat import json, tracer
+from celeriac.compat import tracer
 from celeriac.compat.configuration import FastSettingReader
 from celeriac.compat.python import cached_property
 from celeriac.compat.source_digests import is_fast_path_enabled
@@ -144,8 +144,7 @@ class Backend(_Backend):
     ) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
         meta = {**self.build_result_record(result, state, traceback, request), "task_id": task_id}
-        written = json.try_fast_json_encode(meta) if self.serializer == json.NAME else None
-        return self._encode(meta)[2] if written is None else written
+        return self._encode(meta)[2]
 
     @cached_property
     def _has_plain_records(self) -> bool:

@@ -1,20 +1,19 @@
-"""JSON encoding and decoding with msgspec, which matches kombu byte for byte in a quarter of the time.
+"""JSON decoding with msgspec, which is several times as fast as kombu, and the check of what msgspec can encode.
 
-kombu still handles values that msgspec would encode differently, such as dates and non-ASCII text. It
-handles all values if the application has registered another serializer as "json".
+kombu still decodes its own representations of dates and other custom types. It decodes all values if the application
+has registered another serializer as "json".
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any
 
 import msgspec
 from kombu.serialization import registry
 from kombu.utils import json as stock
 
-#: The serializer's name, and the content type of its messages.
-NAME, CONTENT_TYPE = "json", "application/json"
+#: The content type of JSON messages.
+CONTENT_TYPE = "application/json"
 
 _PLAIN = frozenset({str, int, bool, type(None)})
 #: The key with which kombu marks dates and other custom types.
@@ -29,8 +28,8 @@ def encodes_same_in_msgspec_and_kombu(value: Any) -> bool:
         # Other floats are written with an exponent, or are not valid JSON numbers.
         return bool(value == 0 or 1e-4 <= abs(value) < 1e16)
     # Use plain loops and few calls, because this runs for every published message.
-    if kind is dict or (kind not in _SEQUENCES and _is_signature_class(kind)):
-        for key, item in dict.items(value):
+    if kind is dict:
+        for key, item in value.items():
             if type(key) is not str or (
                 type(item) not in _PLAIN and not encodes_same_in_msgspec_and_kombu(item)
             ):
@@ -42,37 +41,6 @@ def encodes_same_in_msgspec_and_kombu(value: Any) -> bool:
                 return False
         return True
     return kind in _PLAIN
-
-
-@lru_cache(maxsize=256)
-def _is_signature_class(kind: type) -> bool:
-    """Return whether instances are Celery signatures that the json module encodes like plain dicts."""
-    from celery.canvas import Signature  # noqa: PLC0415 - commands that only read the broker do not import Celery
-
-    return issubclass(kind, Signature) and kind.items is Signature.items
-
-
-def try_fast_json_encode(value: Any) -> str | None:
-    """Return the output of the "json" serializer, or None if kombu must encode the value."""
-    registered = registry._encoders.get(NAME)
-    if registered is None or registered.encoder is not stock.dumps:
-        return None
-    is_scalar = type(value) in _PLAIN
-    try:
-        encoded = (
-            msgspec.json.encode(value) if is_scalar or encodes_same_in_msgspec_and_kombu(value) else b"\x7f"
-        )
-    except (
-        ValueError,
-        RecursionError,
-    ):  # a lone surrogate, which Python's json module accepts, or a circular reference
-        return None
-    if not encoded.isascii() or 0x7F in encoded:
-        return None
-    if is_scalar:
-        return encoded.decode()
-    # Add a space after each comma and colon, as Python's json module does.
-    return msgspec.json.format(encoded, indent=0).decode()
 
 
 def is_kombu_json_decoder_registered() -> bool:

@@ -11,8 +11,6 @@ from kombu.connection import Connection
 from kombu.pools import ProducerPool
 from kombu.resource import Resource
 
-from celeriac.compat import json
-
 
 def queue_of_delivery(consumer: Any, message: Any) -> Any:
     """Return the queue from which a consumer received a message, or None if it no longer consumes that queue.
@@ -44,10 +42,6 @@ class Producer(messaging.Producer):
         headers: Any = None,
     ) -> tuple[Any, str, str]:
         """Return the encoded body, its content type and its encoding. Any compression is recorded in `headers`."""
-        if not (content_type or compression) and (serializer or self.serializer) == json.NAME:
-            encoded = json.try_fast_json_encode(body)
-            if encoded is not None:
-                return encoded, json.CONTENT_TYPE, "utf-8"
         return super()._prepare(body, serializer, content_type, content_encoding, compression, headers)
 
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:

@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 from kombu.utils.json import dumps
 
-from celeriac.compat import json
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import name_first_message
 from celeriac.transports.payload import (
@@ -87,7 +86,7 @@ def payload_to_message_row(
         sent=now,
         task_id=task_id if isinstance(task_id, str) else None,
         task=task if isinstance(task, str) else None,
-        envelope=(json.try_fast_json_encode(envelope) or dumps(envelope)).encode(),
+        envelope=dumps(envelope).encode(),
         body=message["body"],
         once=None if once is None else str(once),
     )

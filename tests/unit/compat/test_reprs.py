@@ -1,4 +1,4 @@
-"""The fast descriptions and encodings of arguments equal Celery's and kombu's."""
+"""The fast descriptions and decodings of arguments equal Celery's and kombu's."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ from collections import OrderedDict
 from decimal import Decimal
 
 import pytest
-from celery import Celery, chain, chord, signature
-from celery.canvas import Signature
+from celery import Celery
 from celery.utils.saferepr import saferepr
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from kombu.utils.json import dumps
 
 from celeriac.compat import reprs
-from celeriac.compat.json import decode_json, try_fast_json_encode
+from celeriac.compat.json import decode_json
 from celeriac.compat.reprs import fast_saferepr
 from celeriac.publish.amqp import AMQP
 
@@ -65,20 +64,6 @@ def test_headers_follow_the_length_and_depth_settings():
         app.amqp.argsrepr_maxsize = 10
         headers.append(app.amqp.create_task_message("id", "name", ("abcdefghijklm", 1), {"a": [[1]]}).headers)
     assert headers[0] == headers[1]
-
-
-def test_signatures_are_encoded_as_kombu_encodes_them():
-    step = signature("add", (1, 2.5), {"unit": "kg"}, queue="sums")
-    body = ((), {}, {"chain": [step, chain(step, step)], "chord": chord([step], step)})
-    assert try_fast_json_encode(body) == dumps(body)
-
-
-def test_signature_with_its_own_items_is_left_to_kombu():
-    class Filtered(Signature):
-        def items(self):
-            return [("task", self["task"])]
-
-    assert try_fast_json_encode([Filtered("add")]) is None
 
 
 @pytest.mark.parametrize("before", [{}, {"a_b": 1}, {"text": "x" * 1000}])
