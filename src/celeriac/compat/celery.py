@@ -50,9 +50,9 @@ def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
 
 def has_user_created_app() -> bool:
     """Return whether the program has created a Celery app, other than the fallback that Celery creates itself."""
-    default, current = default_and_current_apps()
-    if any(app is not None and not _is_celery_default_app(app) for app in (current, default)):
-        return True
+    for app in default_and_current_apps():
+        if app is not None and not _is_celery_default_app(app):
+            return True
     return any(app.set_as_current for app in list(_state._get_active_apps()))
 
 

@@ -592,6 +592,8 @@ class FlowAdmission:
 
     def _fit_queues(self, messages: Sequence[TaskMessage], publication: Publication) -> Sequence[TaskMessage]:
         """Count blocked tasks against their queue's `max_length`. Return the messages that were not spooled."""
+        if not self.bounded_queues:
+            return messages
         send = publication.send
         for name, count in self._count_by_bounded_queue(messages).items():
             queue = self._context.plan.queues[name]

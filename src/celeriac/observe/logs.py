@@ -191,8 +191,9 @@ def _is_console_handler(handler: logging.Handler) -> bool:
 
 
 def _writes_to_console(handler: logging.Handler) -> bool:
-    streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
-    return isinstance(handler, logging.StreamHandler) and handler.stream in streams
+    if not isinstance(handler, logging.StreamHandler):
+        return False
+    return handler.stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
 
 
 #: The record attribute for the task. It must not collide with a key in `extra`, which logging rejects.
@@ -250,7 +251,9 @@ def _is_from_library(record: logging.LogRecord) -> bool:
 def _only_reports_state(record: logging.LogRecord, template: object) -> bool:
     """Return whether a record would add nothing to a task's history."""
     # `makeLogRecord` creates a record without a name, and fills it in afterwards.
-    if not record.name or template is trace.LOG_SUCCESS or template is trace.LOG_IGNORED:
+    if not record.name:
+        return True
+    if template is trace.LOG_RECEIVED or template is trace.LOG_SUCCESS or template is trace.LOG_IGNORED:
         return True
     return record.name.startswith("celeriac.") and record.levelno < logging.WARNING
 

@@ -26,7 +26,7 @@ _LONGEST_LINE_BYTES = 1 << 20
 #: The usual capacity of a pipe.
 _PIPE_BYTES = 65536
 #: How long output may accumulate in the pipe between two reads.
-_OUTPUT_PAUSE_S = 0.01
+_OUTPUT_PAUSE_S = 0.025
 #: How long to keep reading after a process exits, if one of its descendants holds the pipe open.
 _FINAL_OUTPUT_TIMEOUT_S = 1.0
 

@@ -6,6 +6,8 @@ from contextlib import closing
 
 import pytest
 
+from celeriac.backends.buffer import PendingResultWrite, UnwrittenResult
+from celeriac.backends.order import TaskAttempt
 from celeriac.executors.processes.journal import SlotJournal
 from celeriac.transports.deferred import DeferredFollowUps, UnsentFollowUp
 
@@ -17,6 +19,14 @@ def test_journal_keeps_nothing_after_an_entry_that_it_could_not_keep(missing):
             journal.add(entry)
         assert not journal.is_complete
         assert journal.take_writes() == ["first result"]
+
+
+def test_result_is_taken_over_with_all_its_fields_and_types():
+    outcome = PendingResultWrite("id", "SUCCESS", b"{}", TaskAttempt("line", 1, 2, 3), 60.0)
+    entry = UnwrittenResult("store", outcome)
+    with closing(SlotJournal()) as journal:
+        journal.add(entry)
+        assert repr(journal.take_writes()) == repr([entry])
 
 
 def test_adopted_follow_ups_of_alternating_connections_are_all_stored_once():

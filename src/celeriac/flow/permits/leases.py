@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from uuid import uuid4
 
 from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
 from celeriac.events import emit
@@ -141,7 +140,7 @@ def new_run_id(key: str = "") -> str:
     Args:
         key: The task's key, by which the runs of a shared limit are counted.
     """
-    run = f"{socket.gethostname()[:100]}:{os.getpid()}:{uuid4().hex}"
+    run = f"{socket.gethostname()[:100]}:{os.getpid()}:{os.urandom(16).hex()}"
     # The last colon keeps the end of a key from being read as `ORDERED_RUN`.
     with_key = f"{run}:{key}:"
     return with_key if key and fits_in_key(with_key, _MAX_RUN_LENGTH) else run

@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast
 
 import msgspec
@@ -119,7 +119,9 @@ class MessageInserter:
         queue, priority = messages[0].queue, messages[0].priority
         raws = [message.raw for message in messages if message.is_unconditional_push_to(queue, priority)]
         if len(raws) == len(messages) <= _PUSHED_MAX and not uses_margin:
-            keys = self._keys.sender_sequence_key(queue, sender), self._keys.ready_list_key(queue, priority)
+            keys = _encode_push_keys(
+                self._keys.sender_sequence_key(queue, sender), self._keys.ready_list_key(queue, priority)
+            )
             return cast("Sequence[Any]", self._run(PUSH, keys, [number, SENDER_KEY_TTL_S, *raws]))
         if any(message.is_new for message in messages):
             when_full = _WhenFull.USE_MARGIN if uses_margin else _WhenFull.REFUSE
@@ -383,6 +385,11 @@ class DeduplicatingPublisher:
             is_new,
             gate,
         )
+
+
+@lru_cache(maxsize=256)
+def _encode_push_keys(sender_key: str, list_key: str) -> EncodedScriptKeys:
+    return EncodedScriptKeys((sender_key, list_key))
 
 
 def _message_properties(outgoing: OutgoingMessage) -> dict[str, Any]:
