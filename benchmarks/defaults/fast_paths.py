@@ -1,8 +1,7 @@
-"""Measures what each fast path gains: `python -m benchmarks.defaults.fast_paths [ROUNDS [NAME...]]`.
+"""Measures what each fast path saves: `python -m benchmarks.defaults.fast_paths [ROUNDS [NAME...]]`.
 
-One system runs with all fast paths, and one for each path runs without it. They take short turns, so that changes in
-the machine's speed affect all of them. `amqp` is measured on RabbitMQ, also with a backlog, `follow-ups` on
-PostgreSQL, and the others on Redis.
+Each path is measured on the workloads that it exists for. One system runs with all fast paths, and one for each path
+runs without it. They take short turns, so that changes in the machine's speed affect all of them.
 """
 
 from __future__ import annotations
@@ -15,21 +14,31 @@ from collections.abc import Sequence
 
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS, Figures, running_system
-from benchmarks.defaults.workloads import ALL_WORKLOADS, WORKLOADS
+from benchmarks.defaults.workloads import ALL_WORKLOADS
 from celeriac.compat.source_digests import VARIABLE
 from celeriac.doctor.readings.fast_paths import MODULES
 
-ROUNDS = 7
+ROUNDS = 15
 SCALE = 0.25
+#: A fast path has to be maintained, so it must save this share of the CPU time of one of its workloads.
+MIN_SAVING = 0.03
+#: The system and the workloads that each fast path exists for.
+PURPOSES = {
+    "amqp": ("rabbitmq", ("delay", "backlog")),
+    "follow-ups": ("postgres", ("chain", "retry")),
+    "reprs": ("redis", ("delay",)),
+    "retry": ("redis", ("retry",)),
+    "send": ("redis", ("delay",)),
+    "strategy": ("redis", ("delay",)),
+    "tracer": ("redis", ("delay",)),
+}
 _ALL_ENABLED = ""
 
 
-def print_gains(system_key: str, paths: Sequence[str], workloads: Sequence[str], rounds: int) -> None:
-    """Print a row for each path: the medians of its gain in throughput, and of the extra CPU time without it."""
+def print_savings(system_key: str, workloads: Sequence[str], paths: Sequence[str], rounds: int) -> None:
+    """Print a row for each path and workload."""
     system = next(system for system in SYSTEMS if system.key == system_key)
-    measured: dict[tuple[str, str], list[Figures]] = defaultdict(list)
-    print(f"| Fast path | {' | '.join(ALL_WORKLOADS[name].heading for name in workloads)} |")
-    print(f"|---|{'---:|' * len(workloads)}")
+    measured: dict[tuple[str, str], list[float]] = defaultdict(list)
     with SharedServers() as servers:
         systems = {
             path: servers.enter_context(running_system(system, servers, **{VARIABLE: path}))
@@ -38,19 +47,20 @@ def print_gains(system_key: str, paths: Sequence[str], workloads: Sequence[str],
         for _ in range(rounds):
             for workload in workloads:
                 for path, run_workload in random.sample(list(systems.items()), len(systems)):
-                    figures = run_workload(workload, 1.0 if workload == "get" else SCALE)
+                    figures = run_workload(workload, SCALE)
                     assert figures is not None
-                    measured[path, workload].append(figures)
+                    measured[path, workload].append(_cpu_us(figures))
     for path in paths:
-        gains = (_describe_gain(measured[path, name], measured[_ALL_ENABLED, name]) for name in workloads)
-        print(f"| `{path}` | {' | '.join(gains)} |", flush=True)
+        for workload in workloads:
+            saving = _describe_saving(measured[path, workload], measured[_ALL_ENABLED, workload])
+            print(f"| `{path}` | {system.name} | {ALL_WORKLOADS[workload].heading} | {saving} |", flush=True)
 
 
-def _describe_gain(disabled: Sequence[Figures], enabled: Sequence[Figures]) -> str:
-    pairs = list(zip(disabled, enabled, strict=True))
-    throughput = statistics.median(fast["rate"] / slow["rate"] for slow, fast in pairs)
-    cpu = statistics.median(_cpu_us(slow) / _cpu_us(fast) for slow, fast in pairs)
-    return f"{throughput - 1:+.0%} ({cpu - 1:+.0%})"
+def _describe_saving(disabled_us: Sequence[float], enabled_us: Sequence[float]) -> str:
+    savings = [1 - fast / slow for slow, fast in zip(disabled_us, enabled_us, strict=True)]
+    low, median, high = statistics.quantiles(savings, method="inclusive")
+    is_enough = median >= MIN_SAVING
+    return f"{median:.1%} ({low:.1%} to {high:.1%}) | {'yes' if is_enough else 'no'}"
 
 
 def _cpu_us(figures: Figures) -> float:
@@ -58,13 +68,14 @@ def _cpu_us(figures: Figures) -> float:
 
 
 def main(rounds: int, paths: Sequence[str]) -> None:
-    """Print a table for each broker."""
-    if on_redis := [path for path in paths if path not in ("amqp", "follow-ups")]:
-        print_gains("redis", on_redis, list(WORKLOADS), rounds)
-    if "follow-ups" in paths:
-        print_gains("postgres", ["follow-ups"], ["chain", "retry"], rounds)
-    if "amqp" in paths:
-        print_gains("rabbitmq", ["amqp"], [*WORKLOADS, "backlog"], rounds)
+    """Print the share of the sender's, workers' and servers' CPU time that each path saves."""
+    paths_by_purpose = defaultdict(list)
+    for path in paths:
+        paths_by_purpose[PURPOSES[path]].append(path)
+    print(f"| Fast path | System | Workload | CPU time saved (quartiles) | At least {MIN_SAVING:.0%} |")
+    print("|---|---|---|---:|---|")
+    for (system_key, workloads), measured_paths in paths_by_purpose.items():
+        print_savings(system_key, workloads, measured_paths, rounds)
 
 
 if __name__ == "__main__":
