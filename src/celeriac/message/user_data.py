@@ -13,6 +13,8 @@ from typing import Annotated, Any, Literal, Self, TypeVar, cast, get_type_hints
 
 import msgspec
 
+from celeriac.system.patterns import LazyPattern
+
 T = TypeVar("T")
 HIDDEN = "(hidden)"
 Kind = Literal["unmarked", "repr", "content", "keyed", "target", "error", "message", "traceback"]
@@ -35,8 +37,8 @@ ErrorMessage = Annotated[T, "message"]
 Traceback = Annotated[T, "traceback"]
 
 #: The key at the end of a `Keyed` name, or the digest that replaces a long one.
-_KEY_IN_NAME = re.compile(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
-_DATA_IN_TARGET = re.compile(r"(?:(?<=\bkey[ :=])|(?<=\bq=)).+", re.DOTALL)
+_KEY_IN_NAME = LazyPattern(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
+_DATA_IN_TARGET = LazyPattern(r"(?:(?<=\bkey[ :=])|(?<=\bq=)).+", re.DOTALL)
 
 
 class Quoting(msgspec.Struct, frozen=True):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -10,10 +9,11 @@ from msgspec.structs import replace
 from celeriac.plan.brokers import is_host_local_store, make_sqlite_url_absolute, scheme_of
 from celeriac.plan.model import Plan
 from celeriac.plan.needs import has_only_loopback_hosts
+from celeriac.system.patterns import LazyPattern
 
 #: The `because` of a plan whose broker is the app's.
 SET_BY_APP = "set by the app"
-_WITHOUT_ADDRESS = re.compile(r"[\w+.-]+://(?:\.\.\.)?")
+_WITHOUT_ADDRESS = LazyPattern(r"[\w+.-]+://(?:\.\.\.)?")
 #: The schemes that are complete URLs by themselves.
 _NEED_NO_ADDRESS = ("sqs", "django", "memory", "filesystem", "rpc", "disabled", "cache+memory")
 

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.plan.postgres import DJANGO_SCHEME, store_url_in_broker_database
+from celeriac.system.patterns import LazyPattern
 
 
 class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
@@ -335,14 +336,14 @@ _CAPABILITIES_BY_DRIVER_TYPE = {
 }
 #: The values of `broker_transport` that select kombu's own Redis transport.
 STOCK_REDIS_TRANSPORTS = tuple(scheme.name for scheme in REGISTRY if scheme.stock_transport == scheme.name)
-_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+_SCHEME = LazyPattern(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _LOCAL_STORES = ("file", "cache")
-_REDIS_URL = re.compile(r"(?P<server>rediss?://[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
-_REDIS_SOCKET_URL = re.compile(r"redis\+socket://(?P<path>/[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
-_REDIS_CLUSTER_URL = re.compile(r"rediss?\+cluster://(?P<user>[^/?]*@)?(?P<hosts>[^/?@]+)(?P<rest>.*)\Z")
+_REDIS_URL = LazyPattern(r"(?P<server>rediss?://[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
+_REDIS_SOCKET_URL = LazyPattern(r"redis\+socket://(?P<path>/[^?;]+)(?:\?(?P<options>[^;]*))?\Z")
+_REDIS_CLUSTER_URL = LazyPattern(r"rediss?\+cluster://(?P<user>[^/?]*@)?(?P<hosts>[^/?@]+)(?P<rest>.*)\Z")
 _SHARED_OPTIONS = ("ssl_", "credential_provider=")
-_KEY_PREFIX = re.compile(r"[?&]global_keyprefix=([^&;]*)")
-_VIRTUAL_HOST = re.compile(r"(?:\A|&)virtual_host=([0-9]+)")
+_KEY_PREFIX = LazyPattern(r"[?&]global_keyprefix=([^&;]*)")
+_VIRTUAL_HOST = LazyPattern(r"(?:\A|&)virtual_host=([0-9]+)")
 
 
 def scheme_of(url: str) -> str:

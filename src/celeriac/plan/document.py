@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
 from collections.abc import Callable
 from functools import cache, partial
@@ -26,12 +25,13 @@ from celeriac.plan.suggestions import (
     find_curly_quote_or_invisible_character,
     suggest_fix_for_unknown_top_level_key,
 )
+from celeriac.system.patterns import LazyPattern
 from celeriac_probe.dotenv import decode_file_bytes
 
 #: Bounds the parsing time. A plan with a hundred pools is about a fifth of this size.
 _MAX_BYTES = 128 * 1024
 _MAX_DEPTH = 16
-_TOML_ERROR_POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
+_TOML_ERROR_POSITION = LazyPattern(r" \(at (?:line (\d+), column \d+|end of document)\)\Z")
 
 
 class PlanDocument(msgspec.Struct, frozen=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import re
 import types
 from collections.abc import Callable
 from datetime import timedelta
@@ -22,6 +21,7 @@ from celeriac.plan.tables import (
     SecretMarker,
     StringFormat,
 )
+from celeriac.system.patterns import LazyPattern
 
 Base = Literal["text", "number", "truth", "duration", "size", "choice", "list", "map", "table", "any"]
 
@@ -62,7 +62,7 @@ _PYTHON_TYPE_DESCRIPTIONS = {
 }
 
 
-_FIELD_DOC_LINE = re.compile(r"([a-z_]+): (.*)")
+_FIELD_DOC_LINE = LazyPattern(r"([a-z_]+): (.*)")
 
 
 class FieldType(msgspec.Struct, frozen=True, kw_only=True):

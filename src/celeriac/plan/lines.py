@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from celeriac.plan.report import PlanPath
+from celeriac.system.patterns import LazyPattern
 
 # Possessive quantifiers and optional closing quotes prevent backtracking. An unclosed string matches to its end.
 # Groups are atomic instead, because early Python 3.11 mismatches a possessive group.
-_TOKEN = re.compile(
+_TOKEN = LazyPattern(
     r'''
     (?P<string>
         """(?>(?:[^"\\]++|\\(?:.|\Z)|"(?!""))*)(?:"{3,5}|\Z)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import msgspec
 
 from celeriac.compat.python import cached_property
 from celeriac.plan.report import PlanLocations, PlanPath
+from celeriac.system.patterns import LazyPattern
 
 #: The keys that belong in the `[celeriac]` table of `celeriac.toml`.
 CELERIAC_TABLE_KEYS = (
@@ -56,7 +56,7 @@ SECTIONS = (
 )
 #: Sections that contain named tables, such as `[queues.emails]`.
 _SECTIONS_WITH_NAMED_TABLES = {"queues", "pools", "tasks", "limits", "schedules", "flowers"}
-_BARE_KEY = re.compile(r"[A-Za-z0-9_-]+\Z")
+_BARE_KEY = LazyPattern(r"[A-Za-z0-9_-]+\Z")
 
 
 class PlanFileLayout(msgspec.Struct, frozen=True):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from contextlib import suppress
 from datetime import timedelta
 from fnmatch import fnmatchcase
@@ -30,8 +29,9 @@ from celeriac.plan.tables.queues import Pool, Queue
 from celeriac.plan.tables.schedules import Beat, Schedule
 from celeriac.plan.tables.security import Security
 from celeriac.plan.tables.tasks import Letters, Policy, Records, Sending, SharedLimit
+from celeriac.system.patterns import LazyPattern
 
-_WILDCARD = re.compile(r"[*?]|\[[^\]]*\]?")
+_WILDCARD = LazyPattern(r"[*?]|\[[^\]]*\]?")
 #: The app of a Django project that does not name one.
 DJANGO_APP = "celeriac.integrations.django.celery:app"
 

@@ -10,17 +10,18 @@ from urllib.parse import unquote
 from celeriac.errors import PlanError
 from celeriac.plan.effective import load_registered_apps
 from celeriac.redaction import redacted_url
+from celeriac.system.patterns import LazyPattern
 
 DJANGO_SCHEME = "django"
 #: Celeriac's schema. In `public`, the application's migration tool would find tables that it does not manage.
 DEFAULT_SCHEMA = "celeriac"
 
-_URL = re.compile(
+_URL = LazyPattern(
     r"(?P<scheme>[\w+.-]+)://(?:(?P<user>[^:/?]*)(?::(?P<password>[^/?]*))?@)?"
     r"(?P<hosts>[^/?@]*)(?:/(?P<database>[^?]*))?(?:\?(?P<query>.*))?\Z"
 )
-_HOST = re.compile(r"(?:\[(?P<ipv6>[\w:.%]+)\]|(?P<name>[^\s:;\[\]]*))(?::(?P<port>[0-9]{0,5}))?\Z")
-_SCHEMA = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,62}\Z")
+_HOST = LazyPattern(r"(?:\[(?P<ipv6>[\w:.%]+)\]|(?P<name>[^\s:;\[\]]*))(?::(?P<port>[0-9]{0,5}))?\Z")
+_SCHEMA = LazyPattern(r"(?!pg_)[a-z_][a-z0-9_]{0,62}\Z")
 #: The connection arguments that Django adds for its own cursors and types.
 _DJANGO_ARGUMENTS = ("cursor_factory", "context", "prepare_threshold")
 

@@ -5,12 +5,12 @@ To add a store, add it to `STORES`, and give it a probe in `celeriac.control.sto
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import unquote
 
 from celeriac.plan.brokers import is_host_local_store
+from celeriac.system.patterns import LazyPattern
 
 if TYPE_CHECKING:
     from celeriac.plan.model import Plan
@@ -21,7 +21,7 @@ StoreName = Literal["broker", "results", "state", "coordination", "outbox", "spo
 Scope = Literal["server", "volume", "host"]
 
 #: The URL of an SQLite file or of a directory. Only SQLite puts a slash before a relative path.
-_FILE_URL = re.compile(r"(?:[\w+-]*sqlite[\w+]*:///|file://(?:localhost)?)(?P<path>[^?]+)")
+_FILE_URL = LazyPattern(r"(?:[\w+-]*sqlite[\w+]*:///|file://(?:localhost)?)(?P<path>[^?]+)")
 
 
 class Store(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import unicodedata
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
@@ -12,6 +11,7 @@ from celeriac.plan.kinds import FieldType, table_fields_by_name
 from celeriac.plan.locations import CELERIAC_TABLE_KEYS
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, closest_match, truncate_text
+from celeriac.system.patterns import LazyPattern
 
 #: The plan's equivalent of each Celery option, by the table in which people try to use it.
 _EQUIVALENTS: dict[str, dict[str, str]] = {
@@ -77,13 +77,15 @@ _SETTING_TABLES = {
     "task_annotations": '[tasks."GLOB"]',
     "workers": "[pools.NAME]",
 }
-_CELERY_SETTING = re.compile(r"(task|worker|broker|result|beat|redis)_\w+|timezone|enable_utc|accept_content")
+_CELERY_SETTING = LazyPattern(
+    r"(task|worker|broker|result|beat|redis)_\w+|timezone|enable_utc|accept_content"
+)
 #: The similarity at which a name counts as a misspelling, even if another table has such a key.
 _TYPO_SIMILARITY = 0.8
 _MAX_TABLES_SHOWN = 4
 _CURLY_QUOTES = "\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb"
 #: An unclosed string is matched too, as group 1. Otherwise every quote in it would start another search.
-_STRING_OR_COMMENT = re.compile(r""""(?>(?:[^"\\]|\\.)*)"|'[^']*+'|#.*|(["'].*)""")
+_STRING_OR_COMMENT = LazyPattern(r""""(?>(?:[^"\\]|\\.)*)"|'[^']*+'|#.*|(["'].*)""")
 
 
 def suggest_fix_for_unknown_top_level_key(key: str, known: Collection[str]) -> str | None:

@@ -8,9 +8,11 @@ from functools import lru_cache
 from typing import NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from celeriac.system.patterns import LazyPattern
+
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
-_CRON_RANGE = re.compile(
+_CRON_RANGE = LazyPattern(
     r"(?:(?P<star>\*)|(?P<first>[0-9]{1,4}|[a-z]{3})(?:-(?P<last>[0-9]{1,4}|[a-z]{3}))?)(?:/(?P<step>[0-9]{1,4}))?\Z"
 )
 _LONGEST_MONTH = {1: 31, 2: 29, 3: 31, 4: 30, 5: 31, 6: 30, 7: 31, 8: 31, 9: 30, 10: 31, 11: 30, 12: 31}
@@ -19,10 +21,10 @@ _MAX_CRON_LENGTH = 500
 LAST_DAY = "L"
 
 
-_LOCAL_TIME = re.compile(r"\d{4}-\d{2}-\d{2}[T ]\d{2}:\d{2}(:\d{2})?\Z", re.ASCII)
-_WITH_OFFSET = re.compile(r"\d{4}-\d{2}-\d{2}[T ][\d:.]{5,18}(Z|[+-][\d:]{2,5})\Z", re.ASCII)
-_ZONE = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+){0,2}\Z", re.ASCII)
-_COORDINATES = re.compile(r"\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*,\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*\Z", re.ASCII)
+_LOCAL_TIME = LazyPattern(r"\d{4}-\d{2}-\d{2}[T ]\d{2}:\d{2}(:\d{2})?\Z", re.ASCII)
+_WITH_OFFSET = LazyPattern(r"\d{4}-\d{2}-\d{2}[T ][\d:.]{5,18}(Z|[+-][\d:]{2,5})\Z", re.ASCII)
+_ZONE = LazyPattern(r"[A-Za-z][A-Za-z0-9_+-]*(/[A-Za-z0-9_+-]+){0,2}\Z", re.ASCII)
+_COORDINATES = LazyPattern(r"\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*,\s*(-?\d{1,3}(?:\.\d{1,10})?)\s*\Z", re.ASCII)
 
 
 class _CronField(NamedTuple):
@@ -52,7 +54,7 @@ _SHORTCUTS = {
     "@annually": "0 0 1 1 *",
 }
 #: Matches 7 as a weekday, but not as a step.
-_WEEKDAY_SEVEN = re.compile(r"(?<![/0-9])0*7(?![0-9])")
+_WEEKDAY_SEVEN = LazyPattern(r"(?<![/0-9])0*7(?![0-9])")
 
 
 def normalize_cron(expression: str) -> str:

@@ -12,12 +12,13 @@ import msgspec
 
 from celeriac.plan.model import Plan
 from celeriac.plan.tables.observing import Flower
+from celeriac.system.patterns import LazyPattern
 
 #: The process name for `[flower]`. Those for `[flowers.NAME]` are "flower-NAME".
 FLOWER = "flower"
 #: The names under which a deployment runs `[deploy].release` and `[deploy.web]`.
 RELEASE, WEB_SERVER = "release", "web-server"
-_ADDRESS = re.compile(r"(?P<host>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):(?P<port>[0-9]{1,5})\Z")
+_ADDRESS = LazyPattern(r"(?P<host>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\]):(?P<port>[0-9]{1,5})\Z")
 
 
 ProcessKind = Literal["worker", "recorder", "beat", "notifier", "metrics", "console", "flower"]

@@ -10,10 +10,11 @@ from celeriac.errors import PlanError
 from celeriac.plan.locations import CELERIAC_TABLE_KEYS
 from celeriac.plan.model import Variable
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
+from celeriac.system.patterns import LazyPattern
 
 #: `$${` is an escaped `${`. A default extends to the next closing brace. An unclosed reference is consumed in full,
 #: because rescanning it would be slow for long strings.
-_REFERENCE = re.compile(
+_REFERENCE = LazyPattern(
     r"\$\$\{|\$\{(?:(?P<name>[A-Za-z_][A-Za-z0-9_]*+)(?::-(?P<default>[^}]*+))?(?P<end>\})?)?"
 )
 

@@ -6,7 +6,6 @@ Dead letters are grouped into faults. A fault is one exception class from one li
 from __future__ import annotations
 
 import hashlib
-import re
 from pathlib import PureWindowsPath
 from typing import Any, Literal, get_args
 
@@ -17,6 +16,7 @@ from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import ErrorMessage, Public, Traceback
 from celeriac.records.key_match import KeyMatch
 from celeriac.records.tracebacks import find_own_frame
+from celeriac.system.patterns import LazyPattern
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
@@ -164,9 +164,9 @@ def escape_for_storage(text: str) -> str:
 _CHARS_MAX = 200
 #: Quoted names of keys, columns and classes distinguish faults, so they are kept. Other strings, numbers and ids
 #: vary from call to call, so they are removed.
-_QUOTED = re.compile(r"'(?!\w{1,40}')[^'\n]*'|\"(?!\w{1,40}\")[^\"\n]*\"")
-_ADDRESS = re.compile(r"[\w.+-]+@[\w-]+\.[\w.-]+")
-_NUMBERED = re.compile(r"\b(?=\w*\d)[\w-]+\b")
+_QUOTED = LazyPattern(r"'(?!\w{1,40}')[^'\n]*'|\"(?!\w{1,40}\")[^\"\n]*\"")
+_ADDRESS = LazyPattern(r"[\w.+-]+@[\w-]+\.[\w.-]+")
+_NUMBERED = LazyPattern(r"\b(?=\w*\d)[\w-]+\b")
 
 
 class FailureSummary(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ import msgspec
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Content, Error, Public, Repr, Traceback
 from celeriac.records.key_match import KeyMatch
+from celeriac.system.patterns import LazyPattern
 
 RunState = Literal[
     "sent", "received", "running", "returned", "retrying",
@@ -34,7 +35,7 @@ CHECKPOINT = "checkpoint-"
 #: Celery emits the "sent" event after publishing, so it can come this long after a fast worker has finished the
 #: task.
 _SENT_EVENT_DELAY_S = 1.0
-_EXCEPTION_NAME = re.compile(r"(?:\w+\.)*(\w+)[(:]", re.ASCII)
+_EXCEPTION_NAME = LazyPattern(r"(?:\w+\.)*(\w+)[(:]", re.ASCII)
 _RANK: dict[str, int] = {state: rank for rank, state in enumerate(RUN_STATES)}
 _event_time, _event_generation_and_time = attrgetter("at"), attrgetter("generation", "at")
 

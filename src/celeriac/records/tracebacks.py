@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import re
-
 import msgspec
 
-_FRAME = re.compile(r'  File "(?P<file>[^"\n]+)", line (?P<line>\d+)(?:, in (?P<function>[^\n]+))?\n?')
+from celeriac.system.patterns import LazyPattern
+
+_FRAME = LazyPattern(r'  File "(?P<file>[^"\n]+)", line (?P<line>\d+)(?:, in (?P<function>[^\n]+))?\n?')
 #: Paths of installed packages and of Python itself.
-_LIBRARY_PATH = re.compile(
+_LIBRARY_PATH = LazyPattern(
     r"site-packages|dist-packages|/lib/python3|<frozen|^<|/celeriac/"
     r"(?:tasks|pools|app|compat|flow|worker|backends|executors|observe|publish|steps|stores|system|transports)/"
 )

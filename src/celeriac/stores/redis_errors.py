@@ -11,6 +11,8 @@ from enum import Enum
 
 from redis import exceptions
 
+from celeriac.system.patterns import LazyPattern
+
 
 class RedisErrorKind(Enum):
     """The reason why a command failed.
@@ -63,16 +65,16 @@ _BY_CODE = {
     **dict.fromkeys(("BUSYKEY", "CROSSSLOT", "NOPROTO", "NOSCRIPT", "WRONGTYPE"), RedisErrorKind.WRONG),
 }
 #: The code comes first, or after the prefix that Redis 6 or a redis-py pipeline adds.
-_CODE = re.compile(r"(?:^|: -?)([A-Z]+) ")
+_CODE = LazyPattern(r"(?:^|: -?)([A-Z]+) ")
 #: A permission error inside a script has no code.
 _SCRIPT_DENIED = "can't run this command"
 #: A provider's quota has no code either. It is an outage, which ends with the next period or a larger subscription.
-_QUOTA = re.compile(
+_QUOTA = LazyPattern(
     r"quota exceeded|max (\w+ )*(requests?|bandwidth|connections?) (limit )?exceeded|rate limit",
     re.IGNORECASE,
 )
 #: The errors without a code for which the request itself is to blame.
-_BAD_REQUEST = re.compile(
+_BAD_REQUEST = LazyPattern(
     "|".join(
         (
             r"(unknown|unsupported) (redis |sub)?command|command is not available|not allowed (in cluster|from script)",

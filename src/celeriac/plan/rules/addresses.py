@@ -26,6 +26,7 @@ from celeriac.plan.needs import DEFAULT_PORTS, parse_hosts_and_ports
 from celeriac.plan.postgres import parse_url
 from celeriac.plan.report import PlanPath, ProblemReport, spelling_suggestion_or_fix, truncate_text
 from celeriac.plan.stores import main_stores_of, stores_of
+from celeriac.system.patterns import LazyPattern
 
 #: The result backend schemes of Celery 5.7 and Celeriac.
 RESULT_BACKEND_SCHEMES = (
@@ -35,7 +36,7 @@ RESULT_BACKEND_SCHEMES = (
     "disabled", "django",
 )  # fmt: skip
 #: Celery also accepts the import path of a backend class, optionally followed by "+" and a URL.
-_CLASS_PATH = re.compile(r"(?:[A-Za-z_]\w*[.:])+_?[A-Z]\w*(?:\+|://|$)")
+_CLASS_PATH = LazyPattern(r"(?:[A-Za-z_]\w*[.:])+_?[A-Z]\w*(?:\+|://|$)")
 STATE_SCHEMES = ("sqlite", "postgresql", "postgres", "django")
 COORDINATION_SCHEMES = (
     "redis",
@@ -77,7 +78,7 @@ _LIBPQ_PARAMETERS = (
     "tcp_user_timeout", "user",
 )  # fmt: skip
 _SSL_MODES = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-_HOST_AND_PORT = re.compile(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
+_HOST_AND_PORT = LazyPattern(r"(?:[\w.%-]+|\[[\w:.%]+\])(?::\d+)?")
 
 
 def has_shared_broker_but_local_coordination(plan: Plan) -> bool:

@@ -9,9 +9,10 @@ from celeriac.plan.report import ProblemReport, spelling_suggestion_or_fix, trun
 from celeriac.plan.rules.observing import check_user_password_format, is_exposed_without_auth
 from celeriac.plan.tables.observing import Oidc
 from celeriac.plan.topology import parse_host_and_port
+from celeriac.system.patterns import LazyPattern
 
-_LOCALHOST_URL = re.compile(r"http://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?(/|\Z)")
-_PREFIX = re.compile(r"/?(?:[\w~-][\w.~-]*(?:/|\Z))*", re.ASCII)
+_LOCALHOST_URL = LazyPattern(r"http://(localhost|127\.0\.0\.1|\[::1\])(:\d+)?(/|\Z)")
+_PREFIX = LazyPattern(r"/?(?:[\w~-][\w.~-]*(?:/|\Z))*", re.ASCII)
 ROLES = ("viewer", "operator", "admin")
 #: A copy of the names in `celeriac.control.acting`, which this layer cannot import.
 VERBS = (

@@ -22,31 +22,32 @@ from celeriac.plan.topology import (
     kubernetes_name,
     list_plan_processes,
 )
+from celeriac.system.patterns import LazyPattern
 from celeriac.units import format_size, parse_cpus
 from celeriac_probe.dotenv import decode_file_bytes
 
 #: An RFC 1123 label, which Kubernetes requires for namespaces.
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
+_LABEL = LazyPattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\Z")
 #: Source: the grammar of references in the distribution project, without digests
-_IMAGE = re.compile(r"[a-z0-9][a-z0-9._/:-]*[a-z0-9](:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?\Z")
-USER_NAME = re.compile(r"[a-z_][a-z0-9_-]{0,31}\Z")
+_IMAGE = LazyPattern(r"[a-z0-9][a-z0-9._/:-]*[a-z0-9](:[A-Za-z0-9_][A-Za-z0-9_.-]{0,127})?\Z")
+USER_NAME = LazyPattern(r"[a-z_][a-z0-9_-]{0,31}\Z")
 #: Paths without spaces or other characters that are special in unit files and shells.
-_RELATIVE_FOLDER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]*(/[A-Za-z0-9._-]+)*\Z")
-_FOLDER = re.compile(r"(/[A-Za-z0-9._+@-]+)+\Z")
+_RELATIVE_FOLDER = LazyPattern(r"[A-Za-z0-9_][A-Za-z0-9._-]*(/[A-Za-z0-9._-]+)*\Z")
+_FOLDER = LazyPattern(r"(/[A-Za-z0-9._+@-]+)+\Z")
 
 #: The keys that list the application's own environment variables.
 VARIABLE_KEYS = ("variables", "secrets", "optional")
-_VARIABLE_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
-_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
+_VARIABLE_REFERENCE = LazyPattern(r"\$\{([A-Za-z_][A-Za-z0-9_]*)")
+_VARIABLE = LazyPattern(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 #: A variable in a `.env` file, including one that is commented out.
-_DOTENV_ASSIGNMENT = re.compile(r"^(?:export +)?#?([A-Z_][A-Z0-9_]*)=", re.MULTILINE)
+_DOTENV_ASSIGNMENT = LazyPattern(r"^(?:export +)?#?([A-Z_][A-Z0-9_]*)=", re.MULTILINE)
 #: Variables that Celeriac and Celery read, and the settings of the servers that Compose runs.
-_BUILT_IN_VARIABLE = re.compile(
+_BUILT_IN_VARIABLE = LazyPattern(
     r"CELERIAC_|CELERY_|(MAX_TASKS_PER_CHILD|REDIS_MAXMEMORY|(REDIS|RABBITMQ|POSTGRES)_PASSWORD)\Z"
 )
 #: The parts of a command in which a shell's special characters are ordinary text.
-_QUOTED = re.compile(r"""\\.|"(\\.|[^"\\])*"|'[^']*'""")
-_URL = re.compile(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~/-]*)?\Z")
+_QUOTED = LazyPattern(r"""\\.|"(\\.|[^"\\])*"|'[^']*'""")
+_URL = LazyPattern(r"https?://[A-Za-z0-9._-]+(:[0-9]{1,5})?(/[A-Za-z0-9._~/-]*)?\Z")
 
 
 def validate_deployment_settings(plan: Plan, report: ProblemReport) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 
 from celeriac.plan.model import Plan
@@ -11,9 +10,10 @@ from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordinati
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.rules.tasks import DOTTED_PATH
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
+from celeriac.system.patterns import LazyPattern
 from celeriac.units import HIGHEST_COST, format_duration, parse_duration, parse_rate
 
-_COST_SOURCE = re.compile(r"[^\W\d]\w*(\.\w+)*(:\w+(\.\w+)*)?")
+_COST_SOURCE = LazyPattern(r"[^\W\d]\w*(\.\w+)*(:\w+(\.\w+)*)?")
 _USE_SHARED_STORE = "if you use several machines, set coordination to a Redis or PostgreSQL URL"
 
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import re
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
+from celeriac.system.patterns import LazyPattern
 
 #: A valid name for a queue, pool, breaker or similar entry.
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
-_GLOB = re.compile(r"[\w.*?\[\]!:/@-]{1,200}\Z")
-_MODULE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*\Z")
-_APP = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?\Z")
+NAME = LazyPattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}\Z")
+_GLOB = LazyPattern(r"[\w.*?\[\]!:/@-]{1,200}\Z")
+_MODULE = LazyPattern(r"[^\W\d]\w*(\.[^\W\d]\w*)*\Z")
+_APP = LazyPattern(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?\Z")
 
 
 #: Celery settings that have dedicated plan keys.

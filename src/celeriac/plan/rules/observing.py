@@ -11,20 +11,21 @@ from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.tables.observing import Flower, Metrics, is_webhook
 from celeriac.plan.topology import parse_host_and_port
+from celeriac.system.patterns import LazyPattern
 
-_AUTH = re.compile(r"[^:,]+:[^,]+(,[^:,]+:[^,]+)*\Z")
+_AUTH = LazyPattern(r"[^:,]+:[^,]+(,[^:,]+:[^,]+)*\Z")
 
 
-_PREFIX = re.compile(r"/?[A-Za-z0-9._~-]+(/[A-Za-z0-9._~-]+)*/?\Z")
+_PREFIX = LazyPattern(r"/?[A-Za-z0-9._~-]+(/[A-Za-z0-9._~-]+)*/?\Z")
 #: Label syntax from "Data model" on prometheus.io. Names that start with `__` are reserved.
-_LABEL = re.compile(r"(?!__)[A-Za-z_][A-Za-z0-9_]*\Z")
+_LABEL = LazyPattern(r"(?!__)[A-Za-z_][A-Za-z0-9_]*\Z")
 #: Labels that the generated alerting rules set.
 RESERVED_ALERT_LABELS = (
     "alertname", "instance", "job", "pool", "queue", "reason", "schedule", "severity", "state", "task", "worker",
 )  # fmt: skip
-_URL = re.compile(r"[A-Za-z0-9]+://\S+\Z")
-_HTTP_URL = re.compile(r"https?://([^\s/]*@)?([\w.-]+|\[[0-9a-f:.]+\])(:\d*)?([/?#][!-~]*)?\Z", re.I)
-_ADDRESS = re.compile(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
+_URL = LazyPattern(r"[A-Za-z0-9]+://\S+\Z")
+_HTTP_URL = LazyPattern(r"https?://([^\s/]*@)?([\w.-]+|\[[0-9a-f:.]+\])(:\d*)?([/?#][!-~]*)?\Z", re.I)
+_ADDRESS = LazyPattern(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 
 
 def validate_observability_settings(plan: Plan, report: ProblemReport) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import ProblemReport
+from celeriac.system.patterns import LazyPattern
 
-_LOCATION = re.compile(r"s3://[A-Za-z0-9][\w.-]{2,}(/[^?#\0]*)?|file:///[^?#\0]+|[^:\0\s][^:\0]*")
+_LOCATION = LazyPattern(r"s3://[A-Za-z0-9][\w.-]{2,}(/[^?#\0]*)?|file:///[^?#\0]+|[^:\0\s][^:\0]*")
 
 
 def validate_payload_store(plan: Plan, report: ProblemReport) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Collection
 from fnmatch import fnmatchcase
@@ -10,9 +9,10 @@ from fnmatch import fnmatchcase
 from celeriac.plan.model import Plan, is_glob
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy
+from celeriac.system.patterns import LazyPattern
 
 #: Database URLs that the outbox supports.
-_OUTBOX = re.compile(
+_OUTBOX = LazyPattern(
     r"(postgres(ql)?(\+psycopg)?://[^/]*/.|sqlite:///[^?:]|django://[\w-]+(\?schema=\w+)?\Z)"
 )
 

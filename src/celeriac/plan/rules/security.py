@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.redaction import shell_quote
+from celeriac.system.patterns import LazyPattern
 
 #: 32 bytes in URL-safe base64.
-_KEY = re.compile(r"[A-Za-z0-9_-]{43}=\Z")
+_KEY = LazyPattern(r"[A-Za-z0-9_-]{43}=\Z")
 
 
 def validate_keys_and_senders(plan: Plan, report: ProblemReport) -> None:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import builtins
-import re
 from datetime import timedelta
 
 from celeriac.plan.brokers import scheme_of
 from celeriac.plan.model import Plan, is_glob
 from celeriac.plan.report import ProblemReport, truncate_text
 from celeriac.plan.tables.tasks import Policy, Retry
+from celeriac.system.patterns import LazyPattern
 from celeriac.units import format_approximate_duration, format_duration
 
-DOTTED_PATH = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
+DOTTED_PATH = LazyPattern(r"[^\W\d]\w*(\.[^\W\d]\w*)+\Z")
 
 
 #: Celeriac's result backends, which support per-task settings.
