@@ -7,10 +7,10 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
+import msgspec
 from celery.exceptions import Ignore, Reject
 
 from celeriac.compat.billiard import has_received_termination_signal
@@ -53,18 +53,17 @@ from celeriac.system.pool_process import SLOT
 _SHARE_WAIT = timedelta(seconds=5)
 
 
-@dataclass
-class _RunAttempt:
+class _RunAttempt(msgspec.Struct):
     """One attempt to run a task."""
 
     policy: Policy
     message: TaskMessage
     expires_in: timedelta | None
     costs: Mapping[str, int]
-    charges: list[Charge] = field(default_factory=list)
-    permits: list[tuple[PermitQueueSpec, Permit]] = field(default_factory=list)
+    charges: list[Charge] = msgspec.field(default_factory=list)
+    permits: list[tuple[PermitQueueSpec, Permit]] = msgspec.field(default_factory=list)
     #: The reservations of the message that have not been turned into permits.
-    unused: list[str] = field(default_factory=list)
+    unused: list[str] = msgspec.field(default_factory=list)
     #: Whether a deferral keeps the permits of shared limits reserved, because their next tasks could not run either.
     keeps_shared_turns: bool = False
     #: Whether the same message will be delivered again.
@@ -72,7 +71,7 @@ class _RunAttempt:
     #: Whether the call may continue in a retry, a dead letter or another message. Only `finish` knows.
     may_continue: bool = False
     #: Without `acks_late` it cannot be, and its reservation would hold up its key.
-    acks_late: bool = field(default_factory=lambda: getattr(current_task(), "acks_late", True))
+    acks_late: bool = msgspec.field(default_factory=lambda: getattr(current_task(), "acks_late", True))
 
 
 class TaskRunLimitEnforcer:
@@ -305,10 +304,10 @@ class TaskRunLimitEnforcer:
             # Its reservation holds the key until `finish`, which some executors call before `after_run`.
             own = [item for item in run.permits if item[1].run.endswith(ORDERED_RUN)]
             run.permits = [item for item in run.permits if item not in own]
-            self._release_permits(replace(run, permits=own, unused=[]), None)
+            self._release_permits(msgspec.structs.replace(run, permits=own, unused=[]), None)
         is_ordered = any(limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits)
         if is_ordered and after_run is not None:
-            after_run.append(partial(self._release_after_run, replace(run)))
+            after_run.append(partial(self._release_after_run, msgspec.structs.replace(run)))
             run.permits = []
             run.unused = []
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+
+import msgspec
 
 from celeriac.errors import BrokerError
 
@@ -23,8 +24,7 @@ class SearchStopped(BrokerError):
     """A search has reached its limit, so it proves nothing about the remaining messages."""
 
 
-@dataclass
-class SearchLimit:
+class SearchLimit(msgspec.Struct):
     """The number of messages that each search in a block may read, and the number that all of them have read."""
 
     messages: int

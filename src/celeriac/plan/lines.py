@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 import tomllib
 from collections.abc import Iterator
-from dataclasses import dataclass
 from typing import NamedTuple
+
+import msgspec
 
 from celeriac.plan.report import PlanPath
 from celeriac.system.patterns import LazyPattern
@@ -69,8 +70,7 @@ def find_toml_key_line_numbers(text: str) -> dict[PlanPath, int]:
     return _TomlKeyLineScanner().scan_document(text)
 
 
-@dataclass(slots=True)
-class _OpenListOrInlineTable:
+class _OpenListOrInlineTable(msgspec.Struct):
     """An open list or inline table, and the current position within it."""
 
     path: PlanPath

@@ -14,11 +14,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
-from dataclasses import dataclass, field
 from functools import cache, partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
+import msgspec
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.exceptions import OperationalError
@@ -75,8 +75,7 @@ _MIN_ATTEMPT_SHARE = 0.1
 _KEYS_PER_REQUEST = 1000
 
 
-@dataclass
-class _Collection:
+class _Collection(msgspec.Struct):
     """The tasks of an open `collect_batch` block.
 
     Attributes:
@@ -87,9 +86,9 @@ class _Collection:
 
     send: Send
     first_left_s: float
-    messages: list[TaskMessage] = field(default_factory=list)
-    limited_ids: set[str] = field(default_factory=set)
-    merged_callbacks: list[OnPublished] = field(default_factory=list)
+    messages: list[TaskMessage] = msgspec.field(default_factory=list)
+    limited_ids: set[str] = msgspec.field(default_factory=set)
+    merged_callbacks: list[OnPublished] = msgspec.field(default_factory=list)
 
     @contextmanager
     def preparing_task(self) -> Iterator[Send]:

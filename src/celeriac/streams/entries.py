@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import dataclass
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
@@ -144,8 +143,7 @@ def stream_key(context: FlowContext, task_id: str) -> str:
     return short_sha256_digest(context.names.prefix + task_id)
 
 
-@dataclass
-class _Marker:
+class _Marker(msgspec.Struct):
     exists: bool = False
     written_at: float = -math.inf
     read_at: float = -math.inf

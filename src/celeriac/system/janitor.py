@@ -9,7 +9,8 @@ import math
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+
+import msgspec
 
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
@@ -25,8 +26,7 @@ _PAUSE_FACTOR = 2
 _REMOVE_TIMEOUT_S = 1.0
 
 
-@dataclass(frozen=True, eq=False)
-class Chore:
+class Chore(msgspec.Struct, frozen=True, eq=False):
     """One kind of periodic deletion. Any number of processes may run it at the same time.
 
     Attributes:

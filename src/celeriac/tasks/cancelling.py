@@ -6,9 +6,9 @@ import math
 import time
 from contextlib import suppress
 from contextvars import Token
-from dataclasses import dataclass
 from typing import NoReturn
 
+import msgspec
 from celery.exceptions import Reject, SoftTimeLimitExceeded
 from celery.worker import state
 
@@ -35,8 +35,7 @@ class TimedOut(Reject):
     """
 
 
-@dataclass
-class _Checks:
+class _Checks(msgspec.Struct):
     """The state of one run's checks. As a context, it ends the run with `stop`, even if the task has caught that."""
 
     read_at: float = -math.inf

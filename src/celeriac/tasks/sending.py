@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial, wraps
 from uuid import uuid4
 
+import msgspec
 from celery import Task, states
 from celery.canvas import Signature
 from celery.result import AsyncResult, EagerResult
@@ -54,8 +54,7 @@ _OWN_OPTIONS = frozenset({"key", "after", "headers"})
 RUNNING_UNIQUE: ContextVar[str | None] = ContextVar("celeriac-running-unique", default=None)
 
 
-@dataclass(slots=True)
-class Call:
+class Call(msgspec.Struct):
     """A call that is being sent.
 
     Attributes:

@@ -8,12 +8,12 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from datetime import UTC, timedelta
 from email.utils import parsedate_to_datetime
 from functools import partial
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from celeriac.compat.celery import current_task
@@ -153,8 +153,7 @@ class LimitPauses:
         )
 
 
-@dataclass(eq=False)
-class LimitedRun:
+class LimitedRun(msgspec.Struct, eq=False):
     """The running task's name, what it can pause, and its latest charges.
 
     Attributes:
@@ -167,7 +166,7 @@ class LimitedRun:
     charges: list[Charge]
     pauses: LimitPauses
     charged_at: float | None = None
-    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _lock: threading.Lock = msgspec.field(default_factory=threading.Lock)
 
     def require_rates(self, costs: Mapping[str, int]) -> None:
         """Raise `FlowError` unless each cost belongs to one of the task's rates."""

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import os
 import tempfile
-from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
+
+import msgspec
 
 from celeriac.errors import PlanError
 from celeriac.plan.model import Plan
@@ -16,8 +17,7 @@ from celeriac.plan.stores import stores_of
 from celeriac.units import parse_duration
 
 
-@dataclass(frozen=True, kw_only=True)
-class Platform:
+class Platform(msgspec.Struct, frozen=True, kw_only=True):
     """A hosting platform that replaces a process, and its disk, at each deployment.
 
     Attributes:

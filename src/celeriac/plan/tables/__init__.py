@@ -8,9 +8,10 @@ The docstrings are the source of the plan reference and the JSON Schema. A `name
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated, NamedTuple
+
+import msgspec
 
 
 class RangeConstraint(NamedTuple):
@@ -27,13 +28,11 @@ class NoneKeyword(NamedTuple):
 
 
 # Marks without fields must not be tuples, which are all equal. Early Python 3.11 caches `Annotated` by equality.
-@dataclass(frozen=True)
-class ByteSizeMarker:
+class ByteSizeMarker(msgspec.Struct, frozen=True):
     """Marks an integer as a byte count, written as a size such as "512MiB"."""
 
 
-@dataclass(frozen=True)
-class SecretMarker:
+class SecretMarker(msgspec.Struct, frozen=True):
     """Marks a string that a plan file must take from an environment variable."""
 
 
@@ -44,8 +43,7 @@ class StringFormat(NamedTuple):
     pattern: str
 
 
-@dataclass(frozen=True)
-class AcceptsListMarker:
+class AcceptsListMarker(msgspec.Struct, frozen=True):
     """Marks a field that also accepts a list. Empty strings in the list are ignored."""
 
 

@@ -18,8 +18,8 @@ import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 
+import msgspec
 from msgspec.structs import replace
 
 from celeriac.flow.waits.values import ValueCodec
@@ -41,8 +41,7 @@ _HEAD_START_S = 0.02
 _TICK_S = 1e-5
 
 
-@dataclass(eq=False)
-class _Pending:
+class _Pending(msgspec.Struct, eq=False):
     entry: Entry
     error: BaseException
     #: Whether another step has begun since, so that something may have acted on the failure.

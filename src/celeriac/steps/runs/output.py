@@ -12,10 +12,10 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from itertools import count, pairwise, takewhile
 from typing import TYPE_CHECKING
 
+import msgspec
 from msgspec.structs import replace
 
 from celeriac.steps.journals.claimed_journal import ClaimedJournal
@@ -29,13 +29,12 @@ _LAST_SERIAL = 2**62
 _LATEST: ContextVar[tuple[object, dict[str, str]] | None] = ContextVar("celeriac-latest-steps", default=None)
 
 
-@dataclass
-class _Place:
+class _Place(msgspec.Struct):
     scopes: Sequence[Scope] = ()
     written: int = 0
     kept: int = 0
     #: The serial numbers that no finished step or item has kept yet.
-    pending: list[int] = field(default_factory=list)
+    pending: list[int] = msgspec.field(default_factory=list)
 
 
 class OutputLedger:

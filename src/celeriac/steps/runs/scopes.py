@@ -12,9 +12,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, TypeVar
+
+import msgspec
 
 from celeriac.compat.celery import call_as_task
 from celeriac.steps.runs.task_run import CURRENT_RUN
@@ -22,8 +23,7 @@ from celeriac.steps.runs.task_run import CURRENT_RUN
 T = TypeVar("T")
 
 
-@dataclass(eq=False, slots=True)
-class Scope:
+class Scope(msgspec.Struct, eq=False):
     """A step that is running, or the current item of a loop.
 
     Attributes:
@@ -48,8 +48,8 @@ class Scope:
     name: str
     item: int = 0
     body: Callable[..., object] | None = None
-    names: list[str] = field(default_factory=list)
-    retried_calls: Counter[str] = field(default_factory=Counter)
+    names: list[str] = msgspec.field(default_factory=list)
+    retried_calls: Counter[str] = msgspec.field(default_factory=Counter)
     has_step: bool = False
     retried: str = ""
     failure_name: str = ""

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from datetime import timedelta
+
+import msgspec
 
 from celeriac.flow.exceptions import Suspension
 from celeriac.message import wire
@@ -28,8 +29,7 @@ _LONGEST_PARKING_S = 10 * 86400.0
 _OTHER_EVENTS_S = 60.0
 
 
-@dataclass(eq=False)
-class Wait:
+class Wait(msgspec.Struct, eq=False):
     """What a task is waiting for: a time on the store's clock, or an event or its children before that time."""
 
     name: str
@@ -100,7 +100,7 @@ class Waits:
             left_s = min(left_s, _OTHER_EVENTS_S if len(awaited) > 1 else _LONGEST_PARKING_S)
             cause = "call" if awaited[0].children else "receive"
             suspension = new_suspension(cause, f'it waits in "{awaited[0].name}"')
-            self._parked_at = replace(awaited[0], until=self._session.now() + left_s)
+            self._parked_at = msgspec.structs.replace(awaited[0], until=self._session.now() + left_s)
         elif self._session.journal.head.compensates and not broker.is_in_process:
             # A cancellation must wake it, and not every broker can deliver a delayed message early.
             suspension = new_suspension("sleep", f'it sleeps in "{first.name}"')

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from copy import deepcopy
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
+import msgspec
 from kombu.serialization import loads, prepare_accept_content
 
 from celeriac.compat.celery import EncodedBody
@@ -56,8 +56,7 @@ class TaskRun(Protocol):
     def ends_without_dead_letter(self, error: Exception) -> bool: ...
 
 
-@dataclass
-class WorkerLimits:
+class WorkerLimits(msgspec.Struct):
     """What running tasks need to know about their worker.
 
     Attributes:
