@@ -20,8 +20,6 @@ from celeriac.observe.heartbeat import (
     summarize_health,
 )
 from celeriac.observe.logs import install_log_record_factory, replace_celery_logging
-from celeriac.observe.metrics.counting import ProcessCounts, TaskMetrics
-from celeriac.observe.metrics.counts import counter_files_folder
 from celeriac.observe.sentry import enable_sentry
 from celeriac.observe.tracing import enable_tracing
 from celeriac.plan import Plan
@@ -51,4 +49,12 @@ def observe(app: Celery, plan: Plan) -> None:
     enable_sentry(app, plan)
     # No process could serve the counters on Windows.
     if plan.metrics is not None and IS_POSIX:
-        TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect_signals()
+        _enable_metrics(app, plan)
+
+
+def _enable_metrics(app: Celery, plan: Plan) -> None:
+    # Import the counters only if the plan has metrics.
+    from celeriac.observe.metrics.counting import ProcessCounts, TaskMetrics  # noqa: PLC0415
+    from celeriac.observe.metrics.counts import counter_files_folder  # noqa: PLC0415
+
+    TaskMetrics(app, ProcessCounts(counter_files_folder(plan))).connect_signals()

@@ -49,6 +49,7 @@ UNUSED_PACKAGES = {
     "celeriac.executors",
     "celeriac.history",
     "celeriac.integrations",
+    "celeriac.observe.metrics",
     "celeriac.onboarding",
     "celeriac.publish.outbox",
     "celeriac.steps.looping",

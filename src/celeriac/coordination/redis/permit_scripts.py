@@ -113,25 +113,29 @@ _READING = (
     "summarize",
     "count",
 )
-SCRIPTS = {
-    # Redis refuses this when its memory is full, so that senders cannot add work.
-    "park": _load("park", _UNLESS_LATE),
-    # These must work when memory is full, or workers could not drain the backlog.
-    "park_accepted": _load("park", _EVEN_IF_FULL, _UNLESS_LATE),
-    "reserve": _load("reserve", _EVEN_IF_FULL, _UNLESS_LATE),
-    "extend": _load("extend", _EVEN_IF_FULL),
-    "transfer": _load("transfer", _EVEN_IF_FULL),
-    "confirm": _load("confirm", _EVEN_IF_FULL),
-    "renew": _load("renew", _EVEN_IF_FULL),
-    "dispatch": _load("dispatch", _EVEN_IF_FULL),
-    "postpone": _load("postpone", _EVEN_IF_FULL),
-    "withdraw": _load("withdraw", _EVEN_IF_FULL),
-    "reindex": _load("reindex", _EVEN_IF_FULL),
-    "prune_handoffs": _load("prune_handoffs", _EVEN_IF_FULL),
-    # So must these, whose own first write is a removal.
-    "acquire": _load("acquire", _UNLESS_LATE),
-    "release": _load("release"),
-    "cancel": _load("cancel"),
-    "confirm_reservations": _load("confirm_reservations"),
-    **{name: _load(name) for name in _READING},
-}
+
+
+def load_scripts() -> dict[str, LuaScript]:
+    """Read the store's scripts. A process that only sends needs none of them."""
+    return {
+        # Redis refuses this when its memory is full, so that senders cannot add work.
+        "park": _load("park", _UNLESS_LATE),
+        # These must work when memory is full, or workers could not drain the backlog.
+        "park_accepted": _load("park", _EVEN_IF_FULL, _UNLESS_LATE),
+        "reserve": _load("reserve", _EVEN_IF_FULL, _UNLESS_LATE),
+        "extend": _load("extend", _EVEN_IF_FULL),
+        "transfer": _load("transfer", _EVEN_IF_FULL),
+        "confirm": _load("confirm", _EVEN_IF_FULL),
+        "renew": _load("renew", _EVEN_IF_FULL),
+        "dispatch": _load("dispatch", _EVEN_IF_FULL),
+        "postpone": _load("postpone", _EVEN_IF_FULL),
+        "withdraw": _load("withdraw", _EVEN_IF_FULL),
+        "reindex": _load("reindex", _EVEN_IF_FULL),
+        "prune_handoffs": _load("prune_handoffs", _EVEN_IF_FULL),
+        # So must these, whose own first write is a removal.
+        "acquire": _load("acquire", _UNLESS_LATE),
+        "release": _load("release"),
+        "cancel": _load("cancel"),
+        "confirm_reservations": _load("confirm_reservations"),
+        **{name: _load(name) for name in _READING},
+    }

@@ -31,12 +31,13 @@ from celeriac.coordination.permits import (
     make_second_ticket_for_task,
     summarize_parked_positions,
 )
-from celeriac.coordination.redis.permit_scripts import LIMIT_KEYS, SCRIPTS, SHARED_KEYS, to_ms
+from celeriac.coordination.redis.permit_scripts import LIMIT_KEYS, SHARED_KEYS, load_scripts, to_ms
 from celeriac.stores.redis import ANSWER_TIMEOUT_S
 from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, split_into_requests
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 T = TypeVar("T")
+_SCRIPTS = load_scripts()
 #: Limits per script call. A script blocks the server while it runs.
 _CHUNK = 500
 #: A limit with more parked tasks than this is listed by itself, in pages.
@@ -484,7 +485,7 @@ class RedisPermitStore:
     ) -> Any:
         is_common = len(limits) <= _CACHED_REPEATS and len(set(limits)) <= 1
         keys = (self._cached_keys if is_common else self._redis_keys_for_script)(lists, *limits)
-        return self._run_script(SCRIPTS[script], keys, arguments)
+        return self._run_script(_SCRIPTS[script], keys, arguments)
 
     def _redis_keys_for_script(self, lists: tuple[str, ...], *limits: str) -> EncodedScriptKeys:
         return EncodedScriptKeys([*self._shared_keys, *_flatten(map(self._keys_of, limits)), *lists])
