@@ -10,16 +10,18 @@ acknowledged early, there is no message to requeue, so it spools the new ones: s
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn
+from uuid import uuid4
 
 from celery.exceptions import Reject
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
+from celeriac.publish.admission import is_subject_to_max_length
 from celeriac.publish.fallback import SpoolOrRaiseFallback, UnsentMessageHandler
 from celeriac.publish.send import Send
 from celeriac.system.backoff import Backoff
@@ -28,6 +30,8 @@ from celeriac.system.running_tasks import RUNNING
 from celeriac.transports.confirmed import ON_BLOCKED
 
 if TYPE_CHECKING:
+    from celery import Celery
+
     from celeriac.transports.driver import Detour
 
 _FIRST_PAUSE_S = 0.1
@@ -73,6 +77,19 @@ def find_continued_request(batches: Sequence[Sequence[TaskMessage]]) -> Any:
     if is_own:
         mark_as_continued(request)
     return request if has_returned or is_own or _IS_REPLACING.get() else None
+
+
+def exempt_from_own_queues(app: Celery, messages: Sequence[TaskMessage], bounded: Collection[str]) -> None:
+    """Mark the messages that continue the running task as accepted work, if this worker consumes their queue.
+
+    If they waited for room there, they could occupy every slot that would make room.
+    """
+    if not messages or find_continued_request([messages]) is None:
+        return
+    consumed = app.amqp.queues.consume_from
+    for message in messages:
+        if message.queue in bounded and message.queue in consumed and is_subject_to_max_length(message):
+            message.once = wire.HELD_ONCE + uuid4().hex
 
 
 def take_detour(messages: Sequence[TaskMessage], detour: Detour | None) -> bool:

@@ -27,6 +27,7 @@ from kombu.messaging import Producer
 from celeriac.compat.kombu import PublishRelay, is_wrapped
 from celeriac.compat.sending import follows_from_a_task
 from celeriac.errors import BrokerUnavailable, CoordinationError, QueueFull, SendingError
+from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry
 from celeriac.message.codec import ForwardedBody
@@ -42,7 +43,12 @@ from celeriac.publish.admission import (
     is_subject_to_max_length,
 )
 from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
-from celeriac.publish.continuations import Continuation, find_continued_request, take_detour
+from celeriac.publish.continuations import (
+    Continuation,
+    exempt_from_own_queues,
+    find_continued_request,
+    take_detour,
+)
 from celeriac.publish.fallback import (
     CURRENT_OUTBOX_BLOCK,
     SpoolOrRaiseFallback,
@@ -402,6 +408,8 @@ class Publisher(ValidatingProducer):
         admission = self.admission
         # The tasks of a transaction are admitted after it has committed.
         if admission is not None and CURRENT_OUTBOX_BLOCK.get() is None:
+            if admission.bounded_queues and self._continues_tasks:
+                exempt_from_own_queues(self._app, messages, admission.bounded_queues)
             needs_admission = any(message.key is not None for message in messages)
             if admission.bounded_queues and not needs_admission:
                 needs_admission = admission.has_blocked_tasks(messages, send)
@@ -420,19 +428,26 @@ class Publisher(ValidatingProducer):
 
     def _refuse_batches_that_never_fit(self, batches: Sequence[Sequence[TaskMessage]]) -> None:
         """Raise `QueueFull` for an atomic batch that is larger than its queue, instead of waiting for room."""
-        if not self._has_atomic_batches or CURRENT_OUTBOX_BLOCK.get() is not None:
+        if CURRENT_OUTBOX_BLOCK.get() is not None:
             return
-        if self._has_spool:
+        if self._has_spool and find_continued_request(batches) is None:
             return  # During an outage, the spool accepts such a batch, and later forwards it in parts.
         for batch in batches:
-            if len(batch) == 1:
-                continue
-            counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
-            for queue, count in counts.items():
-                max_length = max_length_of(self._app, queue)
-                if max_length is not None and count > max_length:
-                    error = queue_too_small_error(queue, count, max_length)
-                    self.fallback.on_queue_full(error, queue, sent=[], left=[batch])
+            if (error := self._too_small_error(batch)) is not None:
+                for message in batch:
+                    emit("tasks", "send.refused", queue=message.queue, why="full")
+                raise error
+
+    def _too_small_error(self, batch: Sequence[TaskMessage]) -> QueueFull | None:
+        """Return the error for an atomic batch that one of its queues could not take even if it were empty."""
+        if not self._has_atomic_batches or len(batch) == 1:
+            return None
+        counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
+        for queue, count in counts.items():
+            max_length = max_length_of(self._app, queue)
+            if max_length is not None and count > max_length:
+                return queue_too_small_error(queue, count, max_length)
+        return None
 
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
@@ -640,7 +655,8 @@ class Publisher(ValidatingProducer):
                     return
                 full = _queue_full_error(refused, waiting[0][0].queue)
                 waiting[0] = _handle_full_queue(fallback, full, waiting, "", sent)
-            except QueueFull as full:
+            except QueueFull as refusal:
+                full = self._too_small_error(waiting[0]) or refusal
                 waiting[0] = _handle_full_queue(fallback, full, waiting, full.queue, sent)
             except self._retryable_errors as error:
                 if self._wait_before_retry(send, error):

@@ -6,9 +6,10 @@ import signal
 import time
 
 import pytest
+from celery import group
 from redis import Redis
 
-from applications.crash_shop import CrashShop, kill_whole_worker
+from applications.crash_shop import CrashShop, broker_url, kill_whole_worker
 from celeriac.errors import QueueFull
 from celeriac.publish.shared import SharedPublisher
 from celeriac.publish.spool import Spool
@@ -170,3 +171,17 @@ def test_retry_into_a_full_queue_does_not_block_the_slot_that_would_empty_it(pro
     assert flaky.get(240) is None
     assert [result.get(60) for result in accepted] == [result.id for result in accepted]
     assert (shop.count("started")["flaky"], shop.dead_letters()) == (2, {})
+
+
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres"])
+def test_next_steps_enter_the_full_queue_that_only_their_slot_can_empty(project, request, broker):
+    shop = CrashShop(project, broker_url(broker, request), 1, queue='max_length = 2\nwhen_full = "reject"')
+    steps = group(shop.app.signature("work", (f"step-{number}",), immutable=True) for number in range(3))
+    last = (shop.app.signature("work", ("first",), {"gate": "open"}) | steps).delay()
+    shop.start_worker()
+    eventually(lambda: shop.count("started"))
+    with pytest.raises(QueueFull):
+        for number in range(20):
+            shop.send("work", f"filler-{number}")
+    shop.project.write("open", "")
+    assert last.get(60) == ["step-0", "step-1", "step-2"]
