@@ -14,7 +14,8 @@ from unittest.mock import patch
 import psycopg
 import pytest
 from celery import group
-from celery.exceptions import SoftTimeLimitExceeded
+from celery.app.task import Context
+from celery.exceptions import SoftTimeLimitExceeded, WorkerLostError
 from redis import Redis
 
 import celeriac
@@ -545,6 +546,32 @@ def test_the_next_step_of_a_chain_waits_for_its_place(make_shop: MakeShop) -> No
     with store_outage(shop, "reserve_permits", spared=range(3, 9)):
         assert shop.work(until=lambda: "next" in shop.ran) == ["first", "next"]
     assert shop.take_dead_letters() == {}
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+@pytest.mark.usefixtures("no_retries")
+def test_a_killed_tasks_ordered_errback_is_sent_without_its_place(make_shop: MakeShop) -> None:
+    shop = make_shop(ORDERED)
+    request = Context(id="killed", errbacks=[shop.a.si("refund")], delivery_info={})
+    with store_outage(shop, "reserve_permits"):
+        shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    assert shop.ran == []
+    assert shop.work(until=lambda: shop.ran) == ["refund"]
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+def test_a_group_that_can_never_fit_is_refused_for_that_reason_despite_a_spool(make_shop: MakeShop) -> None:
+    queues = {"default": Queue(), "small": Queue(max_length=2, when_full="reject")}
+    shop = make_shop(queues=queues, sending=Sending(spool=Spool()))
+    shop.app.amqp.queues.select(["default"])
+    steps = group(shop.a.si(number).set(queue="small") for number in range(3))
+    with pytest.raises(QueueFull, match="can never take these 3 tasks"):
+        steps.delay()
+    last = (shop.b.si("first") | steps).delay()
+    assert shop.work() == ["first"]
+    with pytest.raises(QueueFull, match="can never take these 3 tasks"):
+        last.parent.get(timeout=60)
 
 
 @pytest.mark.parametrize("route", ["hand-off"])

@@ -20,9 +20,11 @@ from celery.exceptions import Reject
 
 from celeriac.backends.successors import first_tasks_of_canvas
 from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
+from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
 from celeriac.protocols import BoundTask
+from celeriac.publish.errors import NotSent
 from celeriac.runtime import runtime_of
 from celeriac.tasks.stages import NO_POLICY, policy_of
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
@@ -31,6 +33,7 @@ from celeriac.tasks.unapplied import warn_of_unapplied_policy
 CallErrbacks = Callable[[Any, BaseException, Any], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
 _EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
+_UNPLACED_DELAY_S = 1.0
 
 
 def apply_policies_to_errbacks(app: Celery) -> None:
@@ -63,7 +66,7 @@ def _as_accepted_work(errback: Signature) -> Signature:
 
     If they waited for room, they could occupy the slot that would make room. Those of a killed task would be lost.
     """
-    marked = errback.clone()
+    marked: Signature = errback.clone()
     for task in first_tasks_of_canvas(marked):
         message = TaskMessage(headers=dict(task.options.get("headers") or {}))
         message.once = wire.ERRBACK_ONCE + uuid4().hex
@@ -81,13 +84,24 @@ def _try_to_send(app: Celery, errback: Signature, request: Any) -> bool:
         if is_called_as_function(errback) and not _has_worker(app, errback):
             _warn_if_called_as_function(app, errback, "route it to a queue that a pool of the plan consumes")
             return False
-        errback.apply_async(**family)
+        _send(errback, family)
     except Reject:
         raise  # The worker is stopping, and requeues the failed task.
     except Exception as error:
         emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
         return False
     return True
+
+
+def _send(errback: Signature, family: dict[str, Any]) -> None:
+    try:
+        errback.apply_async(**family)
+    except NotSent as refusal:
+        if not isinstance(refusal.__cause__, CoordinationError):
+            raise
+        # An ordered errback could not get its place. Called here, it would run beside the calls of its key.
+        # A delayed call asks for its place when it is due.
+        errback.apply_async(countdown=_UNPLACED_DELAY_S, **family)
 
 
 def _has_worker(app: Celery, errback: Signature) -> bool:
