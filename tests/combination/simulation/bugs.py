@@ -90,8 +90,8 @@ def _keep_only_limits_of_one(_: Any, limits: Any) -> Any:
     return [limit for limit in limits if limit.capacity == 1]
 
 
-def _park_returning_tasks_unasked(route: Any, *args: Any, **options: Any) -> Any:
-    return _compile_without(route, " and not messages[index].is_repeat")(*args, **options)
+def _park_returning_tasks_unasked(group: Any, *args: Any) -> Any:
+    return _compile_without(group, " and not passage.message.is_repeat")(*args)
 
 
 @cache
@@ -162,7 +162,7 @@ BUGS = {
         {
             f"{_DISPATCHER}.cancel_later_reservations": lambda *_: [],
             "celeriac.flow.blocked.sweeper:BlockedTaskSweeper._break_deadlock": lambda *_: [],
-            f"{_DISPATCHER}.reserve_permits_and_route": _park_returning_tasks_unasked,
+            "celeriac.flow.permits.dispatcher:_group_by_reservation_ttl": _park_returning_tasks_unasked,
             "celeriac.flow.rules:kept_while_waiting": _keep_only_limits_of_one,
             "celeriac.flow.execution:kept_while_waiting": _keep_only_limits_of_one,
         },
