@@ -7,6 +7,7 @@ longer, or for ever, shows as growth.
 from __future__ import annotations
 
 import gc
+import logging
 import statistics
 import sys
 import time
@@ -176,6 +177,8 @@ def allowed_growth(name: str) -> int:
 @pytest.mark.timeout(MINUTES * 60 + 900)
 def test_running_system_reaches_a_plateau(url, project, monkeypatch, record_property):  # noqa: F811
     monkeypatch.setenv("SOAK_KEYS", new_key())
+    # pytest would keep every record that the sender logs.
+    monkeypatch.setattr(logging.getLogger("celeriac"), "propagate", False)
     shop, engine = make_shop(project, url)
     stores, ran = Stores(shop.folder / ".celeriac", url), shop.write("ran", "")
     ports = {"console": free_port(), "metrics": free_port()}
