@@ -47,6 +47,8 @@ NEVER_MERGED = (
     *("chain_first", "chain_middle", "chain_last", "group", "chord_header", "chord_body"),
     *("links", "replace", "call"),
 )
+#: The calls that a worker sends to continue a task, apart from retries, errbacks and a chord's body.
+NEXT_STEPS = ("chain_middle", "chain_last", "link", "links", "replace")
 PERMITS = ("concurrency", "key", "key_position", "limit")
 RATES = ("rate", "rates")
 ROUTE = ("queue", "priority", "max_length")
@@ -158,6 +160,12 @@ EXEMPTIONS = {
             "[makes no such exception](../how-to/full-queues.md).",
         ),
         Cells(
+            NEXT_STEPS,
+            ("max_length",),
+            Outcome.IGNORED,
+            "The same holds if the worker that sends the call also consumes the queue. Any other worker waits for room.",
+        ),
+        Cells(
             ("beat",),
             ("max_length",),
             Outcome.IGNORED,
@@ -261,6 +269,12 @@ _WRONG_UNTIL_0_6 = (
         ("max_length",),
         Outcome.APPLIES,
         "A full queue refused the errback. It occupied a slot meanwhile, or was lost if its task had been killed.",
+    ),
+    Cells(
+        NEXT_STEPS,
+        ("max_length",),
+        Outcome.APPLIES,
+        "Every slot could wait for room in a queue that only those slots emptied.",
     ),
     Cells(("bound_errback",), ("unique",), Outcome.SERIALIZED, _SENT_AS_GROUP),
     Cells(("bound_errback",), ("debounce",), Outcome.IGNORED, _SENT_AS_GROUP),
