@@ -163,7 +163,7 @@ EXEMPTIONS = {
             NEXT_STEPS,
             ("max_length",),
             Outcome.IGNORED,
-            "The same holds if the worker that sends the call also consumes the queue. Any other worker waits for room.",
+            "The same holds if the sending worker also consumes the queue. Any other worker waits for room.",
         ),
         Cells(
             ("beat",),
