@@ -20,7 +20,7 @@ BROKERS = ["sqlite", "redis", "postgres", "rabbitmq", "sqs"]
 CRASHING_SENDER = """
 import os, celeriac
 from celeriac.publish.publisher import Publisher
-Publisher.send = lambda *_, **__: os.kill(os.getpid(), 9)
+Publisher.publish_batches_with_retries = lambda *_, **__: os.kill(os.getpid(), 9)
 celeriac.create_app().send_task("checksum", ["x" * 10**6])
 """
 
