@@ -55,7 +55,7 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     if any(run.outcome == "running" for run in call.runs):
         return None
     letter = _dead_letter_reason(history, seen, call)
-    if letter and (_may_die(history, call) or _is_rightly_poison(history, letter)):
+    if letter and (_may_die(history, call) or is_rightly_poison(history, letter)):
         return "dead"
     has_failed = result == "FAILURE" or history.scenario.has("ignore_result") or _has_failed(call)
     if history.scenario.has("no dead letters") and has_failed and _may_die(history, call):
@@ -108,7 +108,7 @@ def _may_die(history: History, call: Call) -> bool:
     )
 
 
-def _is_rightly_poison(history: History, reason: str) -> bool:
+def is_rightly_poison(history: History, reason: str) -> bool:
     """Return whether enough workers have crashed for poison. Storing STARTED is part of a run, before the function."""
     crashes = sum(
         strike.role.startswith("worker") and strike.kind.startswith("crash") for strike in history.strikes

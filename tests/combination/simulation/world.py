@@ -20,6 +20,7 @@ from celeriac.errors import CallError, NotNow
 from celeriac.flow import get_flow_control
 from celeriac.message import TaskMessage
 from celeriac.message.dependencies import dependency_headers
+from celeriac.message.validation import PoisonTask
 from celeriac.steps.runs.run import Interruption
 from simulation import properties
 from simulation.faults import DISTANT_SENDER, INJECTOR, ArmedFault, Outage, describe_callers
@@ -356,6 +357,11 @@ class World:
             elif call.send.resumes == "calls":
                 self._call_children(run, argument.get("padding"))
             step("last")
+        except PoisonTask:
+            run.outcome, run.ended_at = "failed", SCHEDULER.now
+            if not properties.is_rightly_poison(self.history, "poison"):
+                self.history.violations.append(f"poison: a child of {run} was poison after too few crashes.")
+            raise
         except Interruption as interruption:
             run.outcome, run.ended_at = "suspended", SCHEDULER.now
             self.history.log(f"{run} stops: {_summary(interruption)}")
