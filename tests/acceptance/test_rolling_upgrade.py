@@ -19,17 +19,17 @@ from servers.redis_server import running_redis
 from support.archives import extract
 from support.waiting import eventually
 
-#: The last commits of 0.4, 0.3, 0.2 and 0.1.
-PREVIOUS_RELEASE, THIRD_RELEASE, SECOND_RELEASE, FIRST_RELEASE = (
-    "39c51df0",
-    "8c7048f5",
-    "793cd117",
-    "3abea960",
-)
+#: The last commits of 0.5, 0.4, 0.3, 0.2 and 0.1.
+PREVIOUS_RELEASE = "9b4f9011"
+FOURTH_RELEASE = "39c51df0"
+THIRD_RELEASE = "8c7048f5"
+SECOND_RELEASE = "793cd117"
+FIRST_RELEASE = "3abea960"
 #: A build between 0.4 and 0.5. It is the last that does not name calls.
-LATEST_BUILD = "533ec291"
+UNNAMED_BUILD = "533ec291"
 #: The oldest build that can run beside this code.
 OLDEST_BUILD = "e689fc88"
+BROKERS = ("redis", "sqlite", "postgres", "rabbitmq")
 REPOSITORY = Path(__file__).resolve().parents[2]
 
 PLAN = """
@@ -209,9 +209,7 @@ def store_urls(request, broker: str, redis_url: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("previous_source", "broker"),
     [
-        *itertools.product(
-            (LATEST_BUILD, PREVIOUS_RELEASE, FIRST_RELEASE), ("redis", "sqlite", "postgres", "rabbitmq")
-        ),
+        *itertools.product((PREVIOUS_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE, FIRST_RELEASE), BROKERS),
         *itertools.product((THIRD_RELEASE, SECOND_RELEASE, OLDEST_BUILD), ("redis", "sqlite")),
     ],
     indirect=["previous_source"],
@@ -311,10 +309,10 @@ for name in ("old", "new"):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.full(except_for=[f"{LATEST_BUILD}-sqlite-old-new"])
+@pytest.mark.full(except_for=[f"{PREVIOUS_RELEASE}-sqlite-old-new"])
 @pytest.mark.parametrize(("before", "after"), [("old", "new"), ("new", "old")])
-@pytest.mark.parametrize("broker", ["redis", "sqlite", "postgres", "rabbitmq"])
-@pytest.mark.parametrize("previous_source", [LATEST_BUILD, PREVIOUS_RELEASE], indirect=True)
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize("previous_source", [PREVIOUS_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE], indirect=True)
 def test_releases_continue_the_checkpoints_of_each_other(
     request, project, previous_source, tmp_path, broker, before, after
 ):
@@ -346,6 +344,75 @@ def test_releases_continue_the_checkpoints_of_each_other(
         steps = ["child", *(f"{kind} {step}" for kind in KINDS for step in ("charged", "shipped"))]
         ran = {label: count for label, count in site.ran().items() if not label.endswith("stopping")}
         assert ran == {f"{sender} {step}": 1 for sender in senders for step in steps}, site.logs()
+
+
+ORDERED_POLICY = '"shop.post" = { key = "account", concurrency = 1, ordered = true }\n'
+#: The calls are slow until the test has passed through every phase. Some of them are retried.
+ORDERED_TASK = """
+import celeriac
+
+@shared_task(name="shop.post", bind=True)
+def post(self, account, number):
+    if number % 10 == 3 and not self.request.retries:
+        raise self.retry(countdown=0.2)
+    if not os.path.exists("hurry"):
+        time.sleep(0.5)
+    release = "old" if celeriac.__file__.startswith(os.environ["OLD_SOURCE"]) else "new"
+    record(f"{account} {number} {release}")
+"""
+ACCOUNTS = ("ann", "ben", "cy")
+CALLS_PER_ROUND = 150
+SEND_ENTRIES = f"""
+import sys, celeriac
+app = celeriac.create_app()
+from shop_tasks import post
+
+first = int(sys.argv[1]) * {CALLS_PER_ROUND}
+for number in range(first, first + {CALLS_PER_ROUND}):
+    for account in {ACCOUNTS}:
+        post.delay(account, number)
+"""
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.full
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize("previous_source", [PREVIOUS_RELEASE], indirect=True)
+def test_an_ordered_backlog_keeps_its_order_through_an_upgrade_and_a_rollback(
+    request, project, previous_source, tmp_path, broker
+):
+    def read_entries() -> list[list[str]]:
+        return [label.split() for label in site.ran().elements()]
+
+    def wait_for_runs_on(*releases: str) -> None:
+        earlier = len(read_entries())
+        eventually(
+            lambda: {release for _, _, release in read_entries()[earlier:]} >= set(releases), within=120
+        )
+        assert len(read_entries()) < len(ACCOUNTS) * CALLS_PER_ROUND * 2, "the backlog has not lasted"
+
+    with running_redis(tmp_path) as redis:
+        environ = store_urls(request, broker, redis.url) | {"OLD_SOURCE": str(previous_source)}
+        shop = project(plan=PLAN + ORDERED_POLICY, tasks=TASKS + ORDERED_TASK, environ=environ)
+        site = Installation(shop, previous_source)
+        site.run("old", "-c", SEND_ENTRIES, "0")
+        site.run("new", "-c", SEND_ENTRIES, "1")
+        worker = site.start_worker("old")
+        wait_for_runs_on("old")
+        for number, release in enumerate(("new", "old"), start=2):
+            successor = site.start_worker(release)
+            site.run(release, "-c", SEND_ENTRIES, str(number))
+            wait_for_runs_on("old", "new")
+            assert worker.stop() == 0
+            wait_for_runs_on(release)
+            worker = successor
+
+        site.start_worker("new")
+        shop.write("hurry", "")
+        expected = list(range(CALLS_PER_ROUND * 4))
+        eventually(lambda: len(read_entries()) >= len(ACCOUNTS) * len(expected), within=400, every=1)
+        for account in ACCOUNTS:
+            assert [int(number) for name, number, _ in read_entries() if name == account] == expected
 
 
 MOVE = """
