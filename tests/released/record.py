@@ -81,7 +81,7 @@ def write_archive(layout: str, folder: Path, archive: Path) -> None:
 
 def _plan_with(stores: dict[str, str]) -> str:
     outbox = POSTGRES if POSTGRES in stores.values() else "sqlite:///shop.db"
-    lines = ["[celeriac]", 'name = "released"', 'imports = ["shop_tasks"]']
+    lines = ["[celeriac]", 'name = "released"', 'imports = ["shop_tasks"]', 'keep_outcomes = "36500d"']
     lines += [f'{key} = "{url}"' for key, url in stores.items()]
     lines += ["[sending.outbox]", f'database = "{outbox}"', (SHOP / "plan.toml").read_text()]
     return "\n".join(lines)

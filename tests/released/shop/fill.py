@@ -67,6 +67,14 @@ def store_discarded_call():
     operator.discard(letter.id)
 
 
+def store_unstored_outcome():
+    # Only a plan that has used `after` records the outcome of a task without a result.
+    finish(tasks.double.apply_async([0], after=[*expected["chord"]]))
+    ignored = tasks.double.apply_async([0], ignore_result=True)
+    finish(tasks.double.apply_async([0], after=ignored))
+    expected["unstored"] = ignored.id
+
+
 def store_started_tasks():
     parts = [tasks.plain.s("part", 0), tasks.plain.s("part", 1).set(queue="unread")]
     expect(chord(parts)(tasks.count.s("second chord")), "second chord", 2)
@@ -121,7 +129,7 @@ def store_merged_tasks():
 
 def store_dependent_tasks():
     first = send(tasks.plain, "series", 0, queue="unread")
-    predecessors = [send(tasks.plain, "series", 1, after=[first, *expected["chord"]])]
+    predecessors = [send(tasks.plain, "series", 1, after=[first, *expected["chord"], expected["unstored"]])]
     for number, timeout in enumerate([None, "36000d"]):
         line = f"plain shipped {number}"
         result = celeriac.wait_for("shipped", key=7, then=tasks.plain.s("shipped", number), timeout=timeout)
@@ -147,7 +155,7 @@ def store_outbox_tasks():
 
 
 STAGES = {
-    "running": [store_finished_tasks, store_discarded_call, store_started_tasks],
+    "running": [store_finished_tasks, store_discarded_call, store_unstored_outcome, store_started_tasks],
     "paused": [store_held_tasks],
     "stopped": [
         store_queued_tasks,
