@@ -299,7 +299,10 @@ class UniquenessClaimStore:
             if claim.issued > claim.edition:  # The current message is lost, or is due too late.
                 promoted = _make_stored_duplicate_current(updated, task_id, now)
                 return promoted, StoredDuplicate(True, promoted.to_send)
-            return (updated, StoredDuplicate(False)) if rule.on_conflict == "replace" else (claim, None)
+            if rule.on_conflict != "replace":
+                return claim, None
+            # The sender of the current message may have died before it published that, or parked its marker.
+            return updated, StoredDuplicate(needs_marker=bool(claim.to_send))
 
         return self._update_claim_atomically(name, compute_claim_update)
 
