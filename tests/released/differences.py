@@ -48,32 +48,7 @@ class Difference(NamedTuple):
 
 
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
-EXPECTED: dict[str, Difference] = {
-    "test_the_form_in_a_keys_row_changes_only_that_key": Difference(
-        "(5, None)",
-        "It uses the first row of the Limits page, whose keys are now sorted by name so that they keep their places.",
-    ),
-    **{
-        f"test_worker_command_is_found_in_every_kind_of_file[{variant}\\n]": Difference(
-            "not enough values to unpack",
-            "The file is a fragment that starts nothing, so `adopt` asks about it.",
-        )
-        for variant in (
-            "docker-compose.yml-    command: celery -A shop worker --queues=high,low --concurrency=4",
-            'docker-compose.yml-    command: ["celery", "-A", "shop", "worker", "-Q", "high,low", "-c", "4"]',
-            "docker-compose.yml-    command: bash -c 'sleep 1 && celery -A shop worker -Qhigh,low -c4'",
-            "workers.conf-command=celery -A shop worker -Q high,low -c 4",
-            'package.json-  "worker": "celery -A shop worker -Q high,low -c 4",',
-        )
-    },
-    "test_tasks_run_inline_and_can_be_asserted_on": Difference(
-        "{'passed': 12",
-        "One of its tests expects a task that calls `sys.exit()` to run three times. It now fails once.",
-    ),
-    "test_client_app_without_tasks_is_not_reported": Difference(
-        "PLAN-413", "Its `@shared_task` has no app, of which `check` now warns."
-    ),
-}
+EXPECTED: dict[str, Difference] = {}
 
 
 @pytest.hookimpl(wrapper=True)
