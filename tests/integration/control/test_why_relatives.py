@@ -105,7 +105,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
 
     def is_held():
         answer = explain(plan, app, held.id)
-        assert answer.facts.get("breaker", "").startswith("prices is open"), answer
+        assert "celeriac breakers --reset prices" in str(answer.command), answer
         return True
 
     eventually(is_held, within=60)
