@@ -673,6 +673,8 @@ class World:
             if role in self._members:
                 SCHEDULER.kill(self._members.pop(role).process)
         self._operate("move to another broker", lambda node: node.move(target))
+        # With its old plan, it would forward the shared spool to the old broker.
+        SCHEDULER.kill(self._members.pop("operator").process)
         self._deployment = target
         self._observer = self._create_node()
         self._start_workers()
