@@ -216,7 +216,23 @@ class BlockedTaskSweeper:
             return False
         if f"{kind}/{family}" in self._declared or self._rules.is_limit_declared_in_plan(kind, family):
             return False
+        if kind == "batch":
+            return not self._is_new_ordered_task(family)
         return kind != "task" or family not in self._read_ordered_lines()
+
+    def _is_new_ordered_task(self, task: str) -> bool:
+        """Return whether a task that this worker lacks has become ordered since it started, as during a deploy.
+
+        If its calls left their batch now, the workers would postpone them, and later calls would overtake them.
+        """
+        if task in self._context.app.tasks:
+            return False
+        self._context.lines.load()
+        members = self._context.lines.members
+        return any(member.task == task and not self._has_started_after(member) for member in members)
+
+    def _has_started_after(self, member: Member) -> bool:
+        return self._started_at + self._context.clock.offset_s() > member.since
 
     def _release_tasks_of_undeclared_limits(self) -> bool:
         """Release tasks of limits that no live worker declares. Return whether more may be left."""
@@ -241,9 +257,10 @@ class BlockedTaskSweeper:
 
         Otherwise this worker may have the older plan, or may not have imported the code that declares the order.
         """
-        is_newer = self._started_at + self._context.clock.offset_s() > member.since
         knows_task = member.task in self._context.app.tasks
-        return is_newer and knows_task and f"ordered/{member.line}" not in self._declared
+        return (
+            self._has_started_after(member) and knows_task and f"ordered/{member.line}" not in self._declared
+        )
 
     def _keeps_order(self, due: LimitDueForSweep, ordered_lines: Callable[[], set[str]]) -> bool:
         kind, subject = self._names.parse_permit_queue_name(due.limit)
@@ -289,10 +306,9 @@ class BlockedTaskSweeper:
             return _SweepResult(permits.release_next_parked_tasks(due.limit, expire=True))
         if kind == "batch":
             family = self._names.parse_group_label(due.group).family if due.group else ""
-            if f"batch/{family}" in self._declared and not self._rules.is_limit_declared_in_plan(
-                kind, family
-            ):
-                return _SweepResult([], timedelta(seconds=1))  # Only another worker has imported the task.
+            is_foreign = not self._rules.is_limit_declared_in_plan(kind, family)
+            if is_foreign and not self._is_undeclared_limit(kind, family):
+                return _SweepResult([], timedelta(seconds=1))  # Only another worker can build this batch.
             return _SweepResult(self._batches.build_due_batches(due.limit))
         if kind == "paused":
             self._context.overrides.refresh()
