@@ -123,6 +123,7 @@ def test_chain_step_is_committed_at_once_if_it_cannot_wait(app, tables, buffer, 
     if reason == "unbuffered":
         buffer.end()
     app.tasks["echo"].acks_late = reason != "acked"
+    app.amqp.queues.select(["default"])  # A queue cannot refuse the steps of its own workers.
     monkeypatch.setattr(buffer, "defer_write", pytest.fail)
     step = next_step(app, "x" * (100_000 if reason == "large" else 1))
     step[0]["options"]["queue"] = "bounded" if reason == "bounded" else "default"
