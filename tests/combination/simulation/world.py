@@ -614,6 +614,9 @@ class World:
                 call.is_targeted = True
         if self._operate(f"cancel {target}", lambda node: node.cancel(target.id)):
             self.history.log(f"{target} was withdrawn")
+            if self._scenario.has("batch") and len(calls) > 1:
+                # The command may have removed only a namesake. A call that has joined a batch stays in it.
+                calls = [call for call in calls if call.send.task != "work"]
             for call in calls:
                 call.withdrawn_at = SCHEDULER.now
 
