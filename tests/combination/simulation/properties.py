@@ -214,13 +214,15 @@ def _may_lose_outcome(history: History, seen: Observation, call: Call) -> bool:
     """Return whether a fault may have kept the result from its store, and the call could then end without a run."""
     if call.is_targeted:
         return True
+    reason = _dead_letter_reason(history, seen, call) or ""
+    if is_rightly_poison(history, reason):
+        return True  # The crashes can have left two messages, of which only one has become poison.
     if not any(strike.until >= call.runs[-1].ended_at for strike in history.strikes):
         return False
     result = seen.states.get(call.id or "")
     may_be_revoked = result in ("REVOKED", None) or history.scenario.has("ignore_result")
     if may_be_revoked and (call.expires_at < inf or history.scenario.has(*NEWEST_WINS)):
         return True
-    reason = _dead_letter_reason(history, seen, call) or ""
     return reason.startswith(("poison", "unknown-task"))
 
 
@@ -472,6 +474,8 @@ def check_streams(history: History, seen: Observation, read: Callable[[str], lis
         is_shared = run.calls[0].send.form in CHOSEN_IDS and len(history.calls_with_id(run.task_id)) > 1
         if run.task == "report" or is_shared:
             continue
+        if run.calls[0].send.resumes and _may_be_two_calls(history, run.calls[0]):
+            continue  # Each has its own checkpoints, and they share the stream like any calls with one id.
         if any(_may_lose_outcome(history, seen, call) for call in run.calls):
             continue
         if run.outcome in ("succeeded", "failed") and not any(call.is_replayed for call in run.calls):
