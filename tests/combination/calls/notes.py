@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import threading
 import time
 from pathlib import Path
@@ -12,6 +13,9 @@ LOG = Path("notes.jsonl")
 #: Tasks that hold their limits are waiting for this file.
 GATE = Path("gate")
 _ONE_POLLER = threading.Lock()
+#: The emulator of SQS serves about 80 requests a second. If all tasks ended at once, sending their successors would
+#: take so long that the sweeper would send some of them again.
+_SQS_EXIT_INTERVAL_S = 0.1
 
 
 def note(subject: str, event: str, **facts: Any) -> None:
@@ -36,7 +40,11 @@ def is_first(name: str) -> bool:
 
 
 def wait_for_gate() -> None:
+    if GATE.exists():
+        return
     # Hundreds of threads wait here.
     with _ONE_POLLER:
         while not GATE.exists():
             time.sleep(0.1)
+        if os.environ["CALLS_BROKER"].startswith("sqs:"):
+            time.sleep(_SQS_EXIT_INTERVAL_S)
