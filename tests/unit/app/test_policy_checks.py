@@ -48,6 +48,7 @@ def test_a_mistake_that_prevents_every_run_is_an_error(make_shop, policy, code):
     [
         (Policy(priority=10), "PLAN-015"),
         (Policy(concurrency=2_000_000), "PLAN-015"),
+        (Policy(concurrency="2"), "PLAN-011"),
         (Policy(dead_letter=1), "PLAN-011"),
         (Policy(retry=Retry(backoff=9 * SECOND, cap=SECOND)), "PLAN-038"),
         (Policy(unique=Unique(on_conflict="replace")), "PLAN-232"),

@@ -7,7 +7,7 @@ it is an error only if no call of the task can run, and a worker only logs it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from numbers import Real
+from typing import Any
 
 from celery import Celery
 from celery.exceptions import QueueNotFound
@@ -87,13 +87,20 @@ def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: Loca
         case ("tasks", str(name), "queue") if name in tasks:
             return not _can_be_routed(app, tasks[name])
         case ("tasks", str(name), "concurrency") if name in tasks:
-            concurrency = policy_of(tasks[name]).concurrency
-            return not isinstance(concurrency, Real) or concurrency < 1
+            return not _allows_a_run(policy_of(tasks[name]).concurrency)
         case ("tasks", str(name), "expires") if name in tasks:
             return bool(policy_of(tasks[name]).expires)
         case ("tasks", _, setting, *_):
             return found.has_wrong_type and setting in _USED_BY_EVERY_CALL
     return False
+
+
+def _allows_a_run(concurrency: Any) -> bool:
+    """Return whether a limit has a permit. Stores also accept a number as text, as from an environment variable."""
+    try:
+        return float(concurrency) >= 1
+    except (TypeError, ValueError):
+        return False
 
 
 def _can_be_routed(app: Celery, task: BoundTask) -> bool:
