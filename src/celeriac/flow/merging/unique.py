@@ -231,6 +231,9 @@ class UniqueTaskCoordinator:
                 f"{message.name} is deferred because its uniqueness cannot be checked: {error}",
                 wait=OUTAGE_WAIT,
             ).because("duplicate") from error
+        if newer_id is not None and decision.is_holder:
+            # No message with this id will run, and the claim may have a call that is waiting for this one.
+            self.release_claim(message, "failed")
         if newer_id is not None or not decision.runs:
             raise Superseded(newer_id or task_id)
 
