@@ -26,6 +26,7 @@ from support import janitor
 
 STARTS_WITHIN_S = 60.0
 REGION = "eu-west-1"
+_MOTO = Path(__file__).with_name("serialized_moto.py")
 
 
 @dataclass(frozen=True)
@@ -124,7 +125,7 @@ def running_sqs(folder: Path) -> Iterator[SqsServer]:
     log = folder / "sqs.log"
     with log.open("wb") as out:
         process = subprocess.Popen(
-            [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)],
+            [sys.executable, str(_MOTO), "-H", "127.0.0.1", "-p", str(port)],
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
