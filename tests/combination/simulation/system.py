@@ -480,8 +480,12 @@ class Node:
         rescheduling.reschedule(self.plan, self.app, task_id, due_at=due_at)
 
     def move(self, target: Deployment) -> None:
-        moved = moving.move_between_brokers(self.plan, self.deployment.broker, target.broker)
-        assert not moved.held, "the command must be repeated, because a crashed worker still holds tasks"
+        """Repeat the command until it moves nothing, as the manual says."""
+        while True:
+            moved = moving.move_between_brokers(self.plan, self.deployment.broker, target.broker)
+            assert not moved.held, "a crashed worker still holds tasks"
+            if not any(moved.queues.values()):
+                return
 
     def dead_letters(self) -> list[Any]:
         with closing(letters.DeadLetterService(self.plan, lambda: self.app)) as service:

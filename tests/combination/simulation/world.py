@@ -487,7 +487,10 @@ class World:
         call.id = self._operate("run a beat", lambda node: node.run_beat(name, duration_s))
         call.returned_at = SCHEDULER.now
         if call.send.form == "deleted schedule" and (self.history.faults or call.send.is_distant):
-            return  # The relay applies one change at a time, so a slow one can delete the schedule too late.
+            # The relay applies one change at a time, so a slow one can delete the schedule too late.
+            if call.id:
+                call.status = "accepted"
+            return
         call.status = "accepted" if call.id else "rejected"
         if bool(call.id) != is_stored:
             self.history.violations.append(f"schedule: the {call.send.form} of {call} has sent {call.id}.")
