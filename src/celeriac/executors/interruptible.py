@@ -10,7 +10,7 @@ from celery import Celery
 
 from celeriac.errors import PlanError
 from celeriac.executors.time_limits import list_task_names, may_task_be_routed_to_queues
-from celeriac.plan import Plan, Policy, pool_with_profile_defaults
+from celeriac.plan import Plan, Policy, Unique, pool_with_profile_defaults
 from celeriac.plan.executors import ExecutorCapabilities, executor_named
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.tasks.stages import policy_of
@@ -68,5 +68,5 @@ def _must_stop_without_permit(plan: Plan, policy: Policy) -> bool:
     return policy.on_lease_loss != "continue" and (
         policy.concurrency is not None
         or (shared is not None and shared.concurrency is not None)
-        or (policy.unique is not None and policy.unique.until != "start")
+        or (isinstance(policy.unique, Unique) and policy.unique.until != "start")
     )

@@ -30,6 +30,8 @@ def problems_of(shop):
         (Policy(concurrency=0), "PLAN-015"),
         (Policy(concurrency="many"), "PLAN-011"),
         (Policy(unique=True), "PLAN-011"),
+        (Policy(unique=Unique(until="60")), "PLAN-231"),
+        (Policy(batch=Batch(size=0, wait=SECOND)), "PLAN-015"),
         (Policy(debounce=Debounce(quiet=5)), "PLAN-011"),
         (Policy(batch={"size": 10}), "PLAN-011"),
         (Policy(debounce=Debounce(quiet=9 * SECOND), expires=SECOND), "PLAN-236"),

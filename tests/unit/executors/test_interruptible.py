@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac import create_app
+from celeriac import Policy, create_app
 from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
 from celeriac.plan import read_plan
 
@@ -68,3 +68,13 @@ def test_task_with_a_permit_is_reported_on_a_pool_that_cannot_stop_it(warnings_f
 )
 def test_nothing_is_reported_without_a_risk_or_if_it_is_accepted(warnings_for, change):
     assert warnings_for(**change) == []
+
+
+def test_policy_in_code_with_a_wrong_type_is_left_to_its_own_check(tmp_path):
+    text = PLAN.format(executor="threads", policy="", store="redis://127.0.0.1:1/0")
+    (tmp_path / "celeriac.toml").write_text(text)
+    plan = read_plan(tmp_path / "celeriac.toml")
+    with create_app(plan) as app:
+        app.task(name="shop.mistyped", shared=False, policy=Policy(unique=True))(sync)
+        warnings = list(find_limits_that_pools_can_exceed(plan, app))
+    assert not any("shop.mistyped" in warning.message for warning in warnings)

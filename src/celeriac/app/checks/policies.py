@@ -82,7 +82,7 @@ def _without_undeclared_limit(plan: Plan, policy: Policy) -> Policy:
     return policy
 
 
-def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: LocatedProblem) -> bool:
+def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: LocatedProblem) -> bool:  # noqa: PLR0911
     match found.path:
         case ("tasks", str(name), "queue") if name in tasks:
             return not _can_be_routed(app, tasks[name])
@@ -90,6 +90,11 @@ def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: Loca
             return not _allows_a_run(policy_of(tasks[name]).concurrency)
         case ("tasks", str(name), "expires") if name in tasks:
             return bool(policy_of(tasks[name]).expires)
+        case ("tasks", _, "unique", "until"):
+            return True
+        case ("tasks", str(name), "batch", "size") if name in tasks and not found.has_wrong_type:
+            batch = policy_of(tasks[name]).batch
+            return batch is not None and batch.size < 1
         case ("tasks", _, setting, *_):
             return found.has_wrong_type and setting in _USED_BY_EVERY_CALL
     return False
