@@ -187,8 +187,8 @@ class FlowAdmission:
         policy = (
             self._context.policy_for_task(name) if app.finalized else policy_for(self._context.plan, name)
         )
-        joins_ordered_batch = policy.ordered and policy.batch is not None and not is_awaited
-        if not (is_sequential(policy) or joins_ordered_batch):
+        joins_sequential_batch = policy.concurrency == 1 and policy.batch is not None and not is_awaited
+        if not (is_sequential(policy) or joins_sequential_batch):
             return None
         if not (app.finalized or app.autofinalize):
             return None
