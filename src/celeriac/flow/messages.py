@@ -33,6 +33,11 @@ def assign_own_ticket(message: TaskMessage, unique: str) -> None:
         message.ticket = make_second_ticket_for_task(default, unique)
 
 
+def has_own_ticket(message: TaskMessage) -> bool:
+    """Return whether a message has a ticket that no other call with its task id has. See `assign_own_ticket`."""
+    return ticket_of(message) != permit_ticket_of_task_id(message.id)
+
+
 def needs_place(policy: Policy, message: TaskMessage) -> bool:
     """Return whether a message is an `ordered` call that may only be accepted together with its place in line.
 

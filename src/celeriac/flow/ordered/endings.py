@@ -18,7 +18,7 @@ from celeriac.coordination import ABSENT
 from celeriac.coordination.permits import Permit, PermitHolder, task_id_of_ticket
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.messages import permit_ticket_of_task_id, ticket_of
+from celeriac.flow.messages import has_own_ticket, permit_ticket_of_task_id, ticket_of
 from celeriac.flow.ordered.ordering import DelayedTurns, LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.releases import PermitReleaser
@@ -100,6 +100,8 @@ class OrderedCallEndings:
             holders = [holder for holder in self._read_holders(limit) if holder.state == "reserved"]
 
     def _is_leftover(self, limit: str, holder: PermitHolder) -> bool:
+        if self._context.store.load_document(_discarded_key(self._context, holder.ticket)) is not None:
+            return True
         task_id = task_id_of_ticket(holder.ticket)
         first = self._context.permits.first_parked_messages(limit, 1)
         if first and task_id_of_ticket(first[0].ticket) == task_id:
@@ -142,8 +144,14 @@ def note_discarded_calls(context: FlowContext, messages: Sequence[TaskMessage]) 
         return
     context.lines.load()
     for message in limited:
-        if context.lines.is_ordered(message.name):
-            _note_end(context, message.id)
+        if not context.lines.is_ordered(message.name):
+            continue
+        _note_end(context, message.id)
+        if has_own_ticket(message):
+            # Unlike its task id, this identifies the call, so the sweeper need not search for another message.
+            context.store.compare_and_swap(
+                _discarded_key(context, ticket_of(message)), ABSENT, b"1", _KEEP_NOTES
+            )
 
 
 def _note_end(context: FlowContext, task_id: str) -> None:
@@ -157,3 +165,7 @@ def _note_key(context: FlowContext, task_id: str) -> str:
 
 def _ignored_key(context: FlowContext, name: str) -> str:
     return context.names.document_key(f"ended:ignored:{short_sha256_digest(name)}")
+
+
+def _discarded_key(context: FlowContext, ticket: str) -> str:
+    return context.names.document_key(f"ended:discarded:{short_sha256_digest(ticket)}")
