@@ -492,6 +492,11 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "a call of the ordered task {task} was sent with a delay, so later calls can overtake it, "
         "even those with the same delay; send it without countdown or eta",
     ),
+    "flow.order_too_new": (
+        logging.WARNING,
+        "calls of the new ordered task {task} stay in the spool or the outbox, because this process does not know "
+        "the task; a process that knows it sends them, or this one after a restart",
+    ),
     "flow.order_unknown": (
         logging.WARNING,
         "a call of the ordered task {task} was sent without its key, so later calls can overtake it; "

@@ -23,7 +23,7 @@ from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_contr
 from celeriac.flow.key_names import RATE_KINDS
 from celeriac.flow.merging.batches import BatchCollector
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
-from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id
+from celeriac.flow.messages import decode_stored_message, has_own_ticket, permit_ticket_of_task_id
 from celeriac.flow.ordered.endings import OrderedCallEndings
 from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
@@ -100,6 +100,19 @@ class FlowControl:
         if any(map(policy_has_flow_control, self.context.plan.tasks.values())):
             with suppress(CeleriacError):  # The first user of the store reports the problem.
                 _ = self.store
+
+    def needs_newer_plan(self, message: TaskMessage) -> bool:
+        """Return whether a staged call is `ordered`, and only a process of a newer deploy can give it its place.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        is_unplaced = message.key is not None and not (message.reserved or message.is_repeat)
+        if not (is_unplaced and has_own_ticket(message)):
+            return False
+        if self.context.policy_for_task(message.name).ordered:
+            return False
+        return self.sweeper.is_new_ordered_task(message.name)
 
     def apply_limits_to_task_run(
         self,

@@ -74,9 +74,17 @@ class StoredMessageSender:
         self.takes_once = takes_once
         #: How many batches have been accepted.
         self.sent_count = 0
+        self._reported_tasks: set[str] = set()
 
     def __call__(self, batch: Sequence[TaskMessage]) -> None:
-        """Publish one batch. Raise `BrokerOutage`, `QueueFull`, or the error with which the broker rejects it."""
+        """Publish one batch.
+
+        Raises:
+            BrokerOutage: If the broker is unavailable.
+            CoordinationError, _NeedsNewerPlan: If an ordered call cannot get its place in line.
+            Exception: `QueueFull`, or the error with which the broker rejects the batch.
+        """
+        self._raise_if_plan_is_too_old(batch)
         if not self.takes_once:
             for message in batch:
                 # The coordination store recognizes a call that is parked again by this key.
@@ -86,6 +94,16 @@ class StoredMessageSender:
             batch = self._without_published_calls(batch)
         self._publisher.send_stored_messages(batch)
         self.sent_count += 1
+
+    def _raise_if_plan_is_too_old(self, batch: Sequence[TaskMessage]) -> None:
+        flow = flow_of(self.app)
+        if flow is None:
+            return
+        for message in filter(flow.needs_newer_plan, batch):
+            if message.name not in self._reported_tasks:
+                self._reported_tasks.add(message.name)
+                emit("flow", "flow.order_too_new", task=message.name)
+            raise _NeedsNewerPlan
 
     def _without_published_calls(self, batch: Sequence[TaskMessage]) -> Sequence[TaskMessage]:
         """Omit the limited calls that a process has published before it could delete their records.
@@ -114,6 +132,10 @@ class StoredMessageSender:
 
 class BrokerOutage(Exception):
     """The broker is unavailable."""
+
+
+class _NeedsNewerPlan(Exception):
+    """This process does not know an ordered task, so another one must publish its calls."""
 
 
 class UnsentRecordStore(Protocol):
@@ -236,7 +258,7 @@ def _send_single_record(
         sent = _send_until_full(send, batch)
     except BrokerOutage:
         raise
-    except CoordinationError:  # The call needs its place in line.
+    except (CoordinationError, _NeedsNewerPlan):  # The call needs its place in line.
         return []
     except Exception as error:  # Each client library has its own exception classes.
         store.quarantine(record.number, repr(error))

@@ -217,13 +217,13 @@ class BlockedTaskSweeper:
         if f"{kind}/{family}" in self._declared or self._rules.is_limit_declared_in_plan(kind, family):
             return False
         if kind == "batch":
-            return not self._is_new_ordered_task(family)
+            return not self.is_new_ordered_task(family)
         return kind != "task" or family not in self._read_ordered_lines()
 
-    def _is_new_ordered_task(self, task: str) -> bool:
-        """Return whether a task that this worker lacks has become ordered since it started, as during a deploy.
+    def is_new_ordered_task(self, task: str) -> bool:
+        """Return whether a task that this process lacks has become ordered since it started, as during a deploy.
 
-        If its calls left their batch now, the workers would postpone them, and later calls would overtake them.
+        If this process published its calls, the workers would postpone them, and later calls would overtake them.
         """
         if task in self._context.app.tasks:
             return False
