@@ -9,13 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
+from uuid import uuid4
 
 from celery.canvas import maybe_signature
 
 from celeriac.compat.sending import follows_from_a_task
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry
 from celeriac.publish.batching import body_bytes
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
@@ -134,6 +135,9 @@ class SpoolOrRaiseFallback:
             return True
         if self.spool is None or time.monotonic() > self._bypass_until:
             return False
+        for message in filter(is_new_task_message, messages):
+            # A write that fails may have succeeded. The broker then recognizes the second copy by this key.
+            message.once = message.once or wire.SEND_ONCE + uuid4().hex
         try:
             return self._try_to_spool([messages], "the broker is away")
         except NotSent:
