@@ -196,6 +196,10 @@ class BatchCollector:
         batch.calls = [call.id for call in calls]
         batch.ticket = batch_id
         batch.clock = latest.clock
+        punctual = [call for call in calls if call.was_due is None]
+        if punctual and self._context.policy_for_task(route.name).concurrency == 1:
+            # The early place of a delayed call would let the other calls overtake the previous batch.
+            batch.place = punctual[0].place
         compression = next(filter(None, (call.headers.get("compression") for call in opened)), None)
         self._context.encode_message(batch, registry.type_to_name[first.content_type], compression)
         return batch
