@@ -57,6 +57,8 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     letter = _dead_letter_reason(history, seen, call)
     if letter and (_may_die(history, call) or is_rightly_poison(history, letter)):
         return "dead"
+    if _has_failed(call) and _shares_replayed_letter(history, call):
+        return "dead"
     has_failed = result == "FAILURE" or history.scenario.has("ignore_result") or _has_failed(call)
     if history.scenario.has("no dead letters") and has_failed and _may_die(history, call):
         return "dead"
@@ -71,6 +73,12 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     if any(final_state(history, seen, other) for other in _substitutes(history, call)):
         return "merged"
     return None
+
+
+def _shares_replayed_letter(history: History, call: Call) -> bool:
+    """Calls with the same id and arguments that fail alike have one dead letter, whose replay stands for both."""
+    others = [other for other in history.calls_with_id(call.id) if other is not call]
+    return any(other.is_replayed and other.argument == call.argument for other in others)
 
 
 def _has_reused_id(history: History, call: Call) -> bool:
@@ -619,8 +627,16 @@ def _check_newest_wins(history: History) -> Iterator[str]:
                 continue
             # Debounced runs may overlap, so two that the store has admitted in order can start in either order.
             is_race = history.scenario.has("debounce") and run.started_at - newest_started_at <= _LATENCY_S
-            if not is_race:
+            if not is_race and not _was_admitted_late(history, run, newest_started_at):
                 yield f"stale: {call} started after the newer {newest}."
+
+
+def _was_admitted_late(history: History, run: Run, newer_started_at: float) -> bool:
+    """Return whether a debounced run may have waited for the store's reply while a newer call started."""
+    return history.scenario.has("debounce") and any(
+        strike.kind == "late reply" and strike.role == run.process and strike.since <= newer_started_at
+        for strike in history.strikes
+    )
 
 
 def _check_items(history: History) -> Iterator[str]:
