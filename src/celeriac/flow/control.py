@@ -102,7 +102,7 @@ class FlowControl:
                 _ = self.store
 
     def needs_newer_plan(self, message: TaskMessage) -> bool:
-        """Return whether a staged call is `ordered`, and only a process of a newer deploy can give it its place.
+        """Return whether a staged call belongs to a new `ordered` task that this process does not know.
 
         Raises:
             CoordinationError: If the store is unavailable.

@@ -101,7 +101,7 @@ def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: Loca
 
 
 def _allows_a_run(concurrency: Any) -> bool:
-    """Return whether a limit has a permit. Stores also accept a number as text, as from an environment variable."""
+    """Return whether a concurrency is at least 1. A numeric string counts, because the stores accept it."""
     try:
         return float(concurrency) >= 1
     except (TypeError, ValueError):
