@@ -46,7 +46,7 @@ from celeriac.flow.permits.direct import DirectRoute, find_direct_route
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
-from celeriac.message.attempt import is_retry, may_have_run, was_deferred, was_suspended
+from celeriac.message.attempt import is_retry, was_deferred, was_suspended
 
 #: How long a reservation lasts before the sweeper asks whether its message was lost.
 RESERVATION = timedelta(seconds=60)
@@ -522,8 +522,8 @@ class PermitDispatcher:
         return ParkTaskRequest(request, group, stored, blocked.limit.sweep_after, marker)
 
     def _is_behind_own_run(self, message: TaskMessage, limit: PermitQueueSpec) -> bool:
-        """Return whether an `ordered` call has come back while its previous run still holds the key."""
-        if not may_have_run(message.headers):
+        """Return whether an `ordered` call has come back while a run of it, or of its copy, holds the key."""
+        if not message.is_repeat:
             return False
         ordered = self._ordered_limit_for(message)
         if ordered is None or ordered.name != limit.name:
