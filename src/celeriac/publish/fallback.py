@@ -20,6 +20,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry
 from celeriac.publish.batching import body_bytes
 from celeriac.publish.errors import CommandNotSent, NotSent, PartlySent
+from celeriac.publish.send import Send
 from celeriac.publish.spool import Spool
 from celeriac.runtime import flow_of, overflow_actions_by_queue
 from celeriac.system.deadlines import LARGE_BYTES
@@ -43,7 +44,7 @@ Rescue = Callable[[Sequence[TaskMessage], str], bool]
 class UnsentMessageHandler(Protocol):
     """Handles the messages that the broker does not accept."""
 
-    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage], send: Send) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
         ...
 
@@ -128,7 +129,7 @@ class SpoolOrRaiseFallback:
         self._unplaced_records: deque[int] = deque()
         self._unplaced_lock = threading.Lock()
 
-    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage], send: Send) -> bool:
         """Store messages in the outbox, or in the spool after a recent failure. Return False to publish them."""
         outbox_block = CURRENT_OUTBOX_BLOCK.get()
         if outbox_block is not None and outbox_block.store_messages(self._app, messages):
@@ -140,7 +141,8 @@ class SpoolOrRaiseFallback:
             message.once = message.once or wire.SEND_ONCE + uuid4().hex
         try:
             return self._try_to_spool([messages], "the broker is away")
-        except NotSent:
+        except NotSent as refusal:
+            send.in_doubt = not refusal.sent_nothing
             return False  # The broker may be back. If it is not, `handle_unsent` reports the spool's error.
 
     def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:

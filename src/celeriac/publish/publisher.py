@@ -150,8 +150,7 @@ class Publisher(ValidatingProducer):
         self._continues_tasks = isinstance(fallback, SpoolOrRaiseFallback)
         self._detour = cache(partial(driver_of(client).create_detour, app))
         broker = connection_capabilities(client)
-        # A failed write to a local file is reported as not sent.
-        self._can_be_in_doubt = broker.has_server
+        self._has_server = broker.has_server
         # Only a server recognizes a repeated send, and a fallback broker does not know what the preferred one has.
         recognizes_repeats = broker.stores_once and broker.has_server and not client.alt
         self._stores_once = broker.stores_once
@@ -628,7 +627,7 @@ class Publisher(ValidatingProducer):
         sent: list[TaskMessage] = []
         was_queue_missing = False
         while waiting:
-            if not send.in_doubt and fallback.store_instead_of_publishing(waiting[0]):
+            if not send.in_doubt and fallback.store_instead_of_publishing(waiting[0], send):
                 sent += waiting.pop(0)
                 continue
             if not send.has_connection:
@@ -703,7 +702,7 @@ class Publisher(ValidatingProducer):
             raise
         except self._retryable_errors as error:
             was_connected = channel is not None
-            if was_connected and self._can_be_in_doubt and not _is_refusal(error):
+            if was_connected and self._may_have_stored(error):
                 send.in_doubt = True
             if was_connected and not send.failures:
                 # A stale connection must not use up the deadline with the time that was allowed for the size.
@@ -716,6 +715,13 @@ class Publisher(ValidatingProducer):
         finally:
             send.last_attempt_s = max(clock() - started_at - allowed_s, 0.0)
             send.left_s -= send.last_attempt_s
+
+    def _may_have_stored(self, error: Exception) -> bool:
+        """Return whether the broker may have stored a batch although the attempt has failed."""
+        if isinstance(error, BrokerUnavailable):
+            return not error.is_refusal
+        # A client library's error can mean that a server's reply was lost.
+        return self._has_server and not isinstance(error, CoordinationError)
 
     def _wait_before_retry(self, send: Send, error: Exception) -> bool:
         """Count a failed attempt, and pause before the next one. Return False if there must be none."""
@@ -762,13 +768,6 @@ class Publisher(ValidatingProducer):
 def is_admitted(batch: Sequence[TaskMessage]) -> bool:
     """Return whether the stored messages of one send had already passed flow control, or need not."""
     return any(message.reserved or message.is_dead_letter for message in batch)
-
-
-def _is_refusal(error: Exception) -> bool:
-    """Return whether a failed attempt has certainly stored nothing."""
-    if isinstance(error, BrokerUnavailable):
-        return error.is_refusal
-    return isinstance(error, CoordinationError)
 
 
 def _remove_accepted(waiting: list[list[TaskMessage]], refused: PartlyRejected) -> list[TaskMessage]:

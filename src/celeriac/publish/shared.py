@@ -65,7 +65,7 @@ def create_publishing_connection(
 class RaisingFallback:
     """The fallback for a publisher without a spool, which raises the broker's error."""
 
-    def store_instead_of_publishing(self, messages: Sequence[TaskMessage]) -> bool:
+    def store_instead_of_publishing(self, messages: Sequence[TaskMessage], send: Send) -> bool:
         return False
 
     def store_behind_spooled_calls(self, messages: Sequence[TaskMessage]) -> bool:

@@ -209,16 +209,13 @@ class Spool:
     @contextmanager
     def _open_transaction(self) -> Iterator[sqlite.Connection]:
         """Open the file for one transaction. It is not kept open, because it is used rarely and across forks."""
-        is_committing = False
         try:
             with no_fork, closing(sqlite.open_sqlite(self.path, _FILE_FORMAT, lock_wait_s=_TIMEOUT_S)) as db:
                 db.execute("PRAGMA synchronous = FULL")
                 with sqlite.write_transaction(db):
                     yield db
-                    is_committing = True
         except (sqlite.ForeignFileError, sqlite.NewerFileError, sqlite3.Error, OSError) as error:
-            # A commit can fail after its data has reached the disk, unless there was no room for it.
-            is_in_doubt = is_committing and getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_FULL
+            is_in_doubt = isinstance(error, sqlite.WriteInDoubt)
             unusable = NotSent(
                 "SEND-004",
                 f"the spool cannot be used: {error}.",

@@ -65,6 +65,14 @@ class NewerFileError(Exception):
         self.version = version
 
 
+class WriteInDoubt(sqlite3.OperationalError):
+    """The disk failed during or after a commit, so the transaction may be stored despite the error."""
+
+    def __init__(self, message: str, code: int) -> None:
+        super().__init__(message)
+        self.sqlite_errorcode = code
+
+
 class Connection(sqlite3.Connection):
     """A connection that retries locked statements for `lock_wait_s`, which defaults to `LOCK_WAIT_S`."""
 
@@ -214,15 +222,29 @@ def enable_wal_and_vacuum(connection: Connection) -> None:
 
 @contextmanager
 def write_transaction(connection: sqlite3.Connection) -> Iterator[None]:
-    """Run the block as one transaction that holds the write lock from the start."""
+    """Run the block as one transaction that holds the write lock from the start.
+
+    Raises:
+        WriteInDoubt: If the commit may have succeeded. After any other error, nothing is stored.
+    """
     connection.execute("BEGIN IMMEDIATE")
     try:
         yield
-        connection.execute("COMMIT")
+        _commit(connection)
     except BaseException:
         if connection.in_transaction:
             connection.execute("ROLLBACK")
         raise
+
+
+def _commit(connection: sqlite3.Connection) -> None:
+    try:
+        connection.execute("COMMIT")
+    except sqlite3.OperationalError as error:
+        code = getattr(error, "sqlite_errorcode", 0)
+        if code & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY):
+            raise
+        raise WriteInDoubt(str(error), code) from error
 
 
 class AdaptiveBatchSize:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from celeriac.stores.space import SPARE_BYTES
+from celeriac.stores.sqlite import WriteInDoubt
 from celeriac.system.posix import IS_POSIX
 
 if IS_POSIX:
@@ -56,13 +57,15 @@ class WriteAheadLog:
         """Wait until all transactions that any process has committed so far are on disk.
 
         Raises:
-            sqlite3.OperationalError: If the disk fails. The transactions are then committed but may not be durable.
+            WriteInDoubt: If the disk fails. The transactions are then committed but may not be durable.
         """
         if self._descriptor is not None:
             try:
                 _sync_file(self._descriptor)
             except OSError as error:
-                raise _to_sqlite_error(error, sqlite3.SQLITE_IOERR_FSYNC) from error
+                raise WriteInDoubt(
+                    f"write-ahead log: {error.strerror}", sqlite3.SQLITE_IOERR_FSYNC
+                ) from error
 
     def checkpoint_if_too_large(self, connection: sqlite3.Connection) -> None:
         """Checkpoint and restart the write-ahead log if it has outgrown its size limit. Call this after a commit.

@@ -112,6 +112,25 @@ def test_every_task_of_an_unconfirmed_write_to_the_spool_is_in_doubt(make_shop: 
     assert tuple(shop.work()) == IDS
 
 
+def test_a_second_failure_of_the_spool_does_not_deny_an_unconfirmed_write(
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = make_shop(sending=Sending(spool=Spool()))
+    unconfirmed = NotSent("SEND-004", "the spool cannot be used: disk I/O error.")
+    unconfirmed.sent_nothing = False
+    errors = [unconfirmed, NotSent("SEND-003", "the spool is full.")]
+
+    def fail(*_: object) -> None:
+        raise errors.pop(0)
+
+    with broker_failing():
+        shop.a.delay("earlier")  # The next send tries the spool before the broker.
+        monkeypatch.setattr(spool.Spool, "store_messages", fail)
+        with pytest.raises(NotSent) as raised:
+            shop.a.delay("later")
+    assert (raised.value.code, raised.value.sent_nothing) == ("SEND-003", False)
+
+
 def test_a_send_that_does_not_fit_into_the_spool_leaves_nothing_in_it(make_shop: MakeShop) -> None:
     shop = make_shop(sending=SMALL_SPOOL)
     with broker_failing(), pytest.raises(NotSent, match="Nothing was sent") as raised:

@@ -16,6 +16,7 @@ from celeriac.stores.sqlite import (
     FileFormat,
     ForeignFileError,
     NewerFileError,
+    WriteInDoubt,
     open_sqlite,
 )
 from celeriac.system.private_files import make_private_folder
@@ -108,7 +109,10 @@ def translating_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise _to_broker_error(error, path) from error
+        coded = _to_broker_error(error, path)
+        if isinstance(coded, BrokerUnavailable):
+            coded.is_refusal = not isinstance(error, WriteInDoubt)
+        raise coded from error
 
 
 def _to_broker_error(error: sqlite3.Error, path: Path) -> BrokerError:
@@ -162,12 +166,14 @@ def open_broker_file(
             # SQLite's busy handler sleeps for at least 1 ms, which is ten times as long as a send holds the lock.
             return open_sqlite(path, _BROKER, lock_wait_s=lock_wait_s, sqlite_waits_s=0, read_only=read_only)
         except OSError as error:
-            raise BrokerUnavailable(
+            refusal = BrokerUnavailable(
                 "BROKER-004",
                 f"the embedded broker's folder cannot be created: {error.strerror}.",
                 at=str(location.folder),
                 fix="give this user write access to the folder, or name another file in [celeriac].broker",
-            ) from error
+            )
+            refusal.is_refusal = True
+            raise refusal from error
         except NewerFileError as error:
             raise BrokerCorrupt(
                 "BROKER-007",
