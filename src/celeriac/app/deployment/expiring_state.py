@@ -42,5 +42,6 @@ def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
         names.permit_queue_name("limit_rate", ""),  # named rates, and the pauses of `pause_limit`
         names.document_key("ended:"),  # ordered calls that have ended without a result
         names.document_key("turn:"),  # ordered calls that are waiting for a retry
+        names.document_key("batch-place:"),  # the last batch of each queue that keeps its order
         f"{names.prefix}compensation-requests/",
     )

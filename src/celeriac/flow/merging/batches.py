@@ -22,6 +22,7 @@ from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkedTaskTr
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
     decode_stored_message,
@@ -35,6 +36,8 @@ from celeriac.security.guard import HIDDEN
 
 #: How long a call's batch can be looked up by the call's id.
 _LOOKUP_TTL = timedelta(days=1)
+#: How long the place of a queue's last batch is recorded.
+_PLACE_TTL = timedelta(hours=1)
 _MAX_REPR_LENGTH = 1024
 
 
@@ -97,6 +100,8 @@ class BatchCollector:
             ):
                 task = message.name
                 task_id = message.id
+                if self._context.policy_for_task(task).concurrency == 1:
+                    message.place = self._take_place(limit, message.position_us)
                 handoff = ParkedMessage(
                     self._names.permit_queue_name("sent", task),
                     ticket_of(message),
@@ -108,6 +113,27 @@ class BatchCollector:
                 handoffs.append(handoff)
                 self._store_batch_id_of_calls(message.calls or (), task_id)
         return handoffs
+
+    def _take_place(self, limit: str, earliest: int) -> int:
+        """Return a place behind the previous batch of a queue, and record it for the next one.
+
+        A batch has the place of its first call. If that call has waited for a time, a task or a relay, its early
+        place would let the other calls overtake the previous batch.
+        """
+        store = self._context.store
+        key = self._names.document_key(f"batch-place:{short_sha256_digest(limit)}")
+        while True:
+            found = store.load_document(key)
+            if found is None:
+                # Any previous batch is older than its record, which has expired.
+                version = ABSENT
+                previous = int((store.clock.now() - _PLACE_TTL.total_seconds()) * 1e6)
+            else:
+                version = found.version
+                previous = int(found.value)
+            place = max(earliest, previous + 1)
+            if store.compare_and_swap(key, version, str(place).encode(), _PLACE_TTL) != ABSENT:
+                return place
 
     def _follows_unplaced_batch(self, first: ParkedMessage, own: Sequence[ParkedMessage]) -> bool:
         """Return whether another process has built a batch for the same `ordered` key, and not yet put it in line."""
@@ -196,10 +222,6 @@ class BatchCollector:
         batch.calls = [call.id for call in calls]
         batch.ticket = batch_id
         batch.clock = latest.clock
-        punctual = [call for call in calls if call.was_due is None]
-        if punctual and self._context.policy_for_task(route.name).concurrency == 1:
-            # The early place of a delayed call would let the other calls overtake the previous batch.
-            batch.place = punctual[0].place
         compression = next(filter(None, (call.headers.get("compression") for call in opened)), None)
         self._context.encode_message(batch, registry.type_to_name[first.content_type], compression)
         return batch
