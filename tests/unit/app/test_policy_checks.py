@@ -27,6 +27,8 @@ def problems_of(shop):
     ("policy", "code"),
     [
         (Policy(queue="defualt"), "PLAN-023"),
+        (Policy(queue=""), "PLAN-023"),
+        (Policy(expires=0 * SECOND), "PLAN-015"),
         (Policy(concurrency=0), "PLAN-015"),
         (Policy(concurrency="many"), "PLAN-011"),
         (Policy(unique=True), "PLAN-011"),
@@ -51,6 +53,7 @@ def test_a_mistake_that_prevents_every_run_is_an_error(make_shop, policy, code):
         (Policy(priority=10), "PLAN-015"),
         (Policy(concurrency=2_000_000), "PLAN-015"),
         (Policy(concurrency="2"), "PLAN-011"),
+        (Policy(concurrency="2", key="customer"), "PLAN-011"),
         (Policy(dead_letter=1), "PLAN-011"),
         (Policy(retry=Retry(backoff=9 * SECOND, cap=SECOND)), "PLAN-038"),
         (Policy(unique=Unique(on_conflict="replace")), "PLAN-232"),

@@ -89,7 +89,7 @@ def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: Loca
         case ("tasks", str(name), "concurrency") if name in tasks:
             return not _allows_a_run(policy_of(tasks[name]).concurrency)
         case ("tasks", str(name), "expires") if name in tasks:
-            return bool(policy_of(tasks[name]).expires)
+            return True
         case ("tasks", _, "unique", "until"):
             return True
         case ("tasks", str(name), "batch", "size") if name in tasks and not found.has_wrong_type:
@@ -112,12 +112,14 @@ def _can_be_routed(app: Celery, task: BoundTask) -> bool:
     if app.amqp.queues.create_missing:
         return True  # Routing would add the queue to those that a worker consumes.
     try:
-        app.amqp.router.route({}, task.name, (), {}, task)
+        route = app.amqp.router.route({}, task.name, (), {}, task)
     except QueueNotFound:
         return False
     except Exception:  # The application's router may need the call's arguments.
         return True
-    return True
+    # Celery looks up an empty name only when it publishes.
+    has_empty_name = route.get("queue") == ""
+    return not has_empty_name
 
 
 def _find_unknown_key_positions(tasks: Mapping[str, BoundTask]) -> Iterator[PlanError]:

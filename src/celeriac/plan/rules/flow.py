@@ -15,6 +15,8 @@ from celeriac.units import HIGHEST_COST, format_duration, parse_duration, parse_
 
 _COST_SOURCE = LazyPattern(r"[^\W\d]\w*(\.\w+)*(:\w+(\.\w+)*)?")
 _USE_SHARED_STORE = "if you use several machines, set coordination to a Redis or PostgreSQL URL"
+#: The settings of a policy that apply to each key separately.
+_SETTINGS_WITH_KEY = ("concurrency", "rate", "rates", "unique", "debounce", "batch")
 
 
 def validate_flow_control_settings(plan: Plan, report: ProblemReport) -> None:
@@ -190,7 +192,6 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 known=list(plan.limits),
                 fix=f"add [limits.{truncate_text(policy.limit)}], or use a declared limit",
             )
-        uses = policy.concurrency, policy.rate, policy.rates, policy.unique, policy.debounce, policy.batch
         is_shared_fairly = plan.limits.get(policy.limit or "", SharedLimit()).fair
         if problem := find_ordering_problem(policy):
             report.add(("tasks", glob, "ordered"), "PLAN-211", problem[0], fix=problem[1])
@@ -219,6 +220,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 fix='name the argument at that position, as in key = "customer"',
                 needs=[("tasks", glob, "key")],
             )
+        uses = (getattr(policy, setting) for setting in _SETTINGS_WITH_KEY)
         is_key_used = any(uses) or is_shared_fairly or plan.records is not None
         if policy.key is not None and not is_key_used:
             report.add(
@@ -227,6 +229,7 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 "key only lets you find, pause and cancel waiting tasks, because no setting of this policy uses it.",
                 fix="add concurrency, rate, unique, debounce or batch to limit each key, or [records] to search by it",
                 severity="warning",
+                needs=[("tasks", glob, setting) for setting in _SETTINGS_WITH_KEY],
             )
 
     for name, limit in plan.limits.items():
