@@ -798,7 +798,8 @@ def _pool_exhausted_error() -> SendingError:
     return SendingError(
         "SEND-026",
         "every pooled connection to the broker stayed busy",
-        fix="check that the broker is running and reachable, or raise Celery's broker_pool_limit",
+        fix="check that the broker and the coordination store are running and reachable, "
+        "or raise Celery's broker_pool_limit",
     )
 
 
