@@ -6,7 +6,7 @@ import math
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
@@ -50,7 +50,8 @@ NO_COMPRESSION = "none"
 RETRY_EVERY_S = 0.25
 #: How long it keeps retrying after the worker has begun to shut down.
 RETRY_STOPPING_S = 2.0
-#: How long reading a task's state may take, including retries, unless the app limits their number.
+#: How long reading a task's state may take, including retries, unless the app limits their number. A chord's sender
+#: waits equally long for each of its writes.
 _READ_TIMEOUT_S = 20.0
 #: How far a read may overrun a waiting caller's timeout. Even a timeout of zero allows for one read.
 _LAST_READ_TIMEOUT_S = 1.0
@@ -186,9 +187,17 @@ class ResultBackend(Backend):
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         """Return a task's state and result."""
-        is_bounded = time_left_s() < math.inf or self._has_retry_limit
-        with deadline(None if is_bounded else _READ_TIMEOUT_S):
+        with self._caller_deadline():
             return super().get_task_meta(task_id, cache)
+
+    def call_for_sender(self, call: Callable[..., Any], *args: Any) -> None:
+        """Like `call_with_retries`, for a write that is part of a send. Only a running task can wait indefinitely."""
+        with nullcontext() if current_task else self._caller_deadline():
+            self.call_with_retries(call, *args)
+
+    def _caller_deadline(self) -> AbstractContextManager[None]:
+        is_bounded = time_left_s() < math.inf or self._has_retry_limit
+        return deadline(None if is_bounded else _READ_TIMEOUT_S)
 
     def get_state(self, task_id: str) -> Any:
         """Return a task's state, without loading a result that is stored by reference."""

@@ -212,7 +212,7 @@ class ChordBackend(ResultBackend):
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of tasks in a chord's header. Celery calls this before it sends the last of them."""
-        self.call_with_retries(
+        self.call_for_sender(
             self.chords.set_expected_size,
             group_id,
             chord_size,
@@ -232,7 +232,7 @@ class ChordBackend(ResultBackend):
         header = self.app.GroupResult(*header_result_args)
         if any(isinstance(member, GroupResult) for member in header.results):
             payload = self.encode({"result": header.as_tuple()})
-            self.call_with_retries(self.chords.store_nested_header_structure, header.id, payload)
+            self.call_for_sender(self.chords.store_nested_header_structure, header.id, payload)
 
     def on_chord_part_return(
         self, request: Any, state: str, result: Any, propagate: Any = None, **_: Any

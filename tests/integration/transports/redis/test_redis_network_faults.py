@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from celery import chain, chord, group
 from celery.exceptions import BackendGetMetaError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import GroupResult
@@ -20,12 +21,13 @@ from redis import Redis
 
 from celeriac import Plan, create_app
 from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
-from celeriac.errors import BrokerUnavailable
+from celeriac.errors import BrokerUnavailable, ResultsUnavailable
 from celeriac.stores.redis import open_redis
 from celeriac.system.clock import Clock
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
 from faults.network_proxy import NetworkLink
+from support.messages import take_all
 from support.waiting import eventually
 
 JOBS = Queue("jobs", routing_key="jobs")
@@ -242,6 +244,21 @@ def test_reading_a_state_gives_up_during_a_cut(link, tmp_path, monkeypatch):
 
     with pytest.raises(BackendGetMetaError):
         _ = app.AsyncResult("task").state
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_sending_a_chord_gives_up_if_the_result_backend_is_silent(link, tmp_path, monkeypatch, is_nested):
+    monkeypatch.setattr("celeriac.backends.base._READ_TIMEOUT_S", 0.5)
+    app = create_app(Plan(results=link.url, folder=tmp_path))
+    app.conf.redis_socket_timeout = 3600
+    step = app.signature("step")
+    member = chain(step.clone(), group(step.clone(), step.clone())) if is_nested else step.clone()
+
+    link.cut()
+
+    with pytest.raises(ResultsUnavailable):
+        chord([step.clone(), member], step.clone(), app=app).apply_async()
+    assert take_all(app) == []
 
 
 def test_connections_of_every_role_send_keepalives(connect, redis_server, tmp_path):
