@@ -76,9 +76,11 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
 
 
 def _shares_replayed_letter(history: History, call: Call) -> bool:
-    """Calls with the same id and arguments that fail alike have one dead letter, whose replay stands for both."""
-    others = [other for other in history.calls_with_id(call.id) if other is not call]
-    return any(other.is_replayed and other.argument == call.argument for other in others)
+    """Calls with the same id and arguments that fail alike share the first one's dead letter and replay."""
+    earlier = [other for other in history.calls_with_id(call.id) if other.number < call.number]
+    return any(
+        other.is_replayed and _has_failed(other) and other.argument == call.argument for other in earlier
+    )
 
 
 def _has_reused_id(history: History, call: Call) -> bool:
