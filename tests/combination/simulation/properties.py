@@ -497,14 +497,20 @@ def check_streams(history: History, seen: Observation, read: Callable[[str], lis
                 if other.task_id == run.task_id and other.calls[0].send.resumes
             ]
             expected = [[f"first {at}", f"last {number}", run.outcome] for at in (number, *resumed)]
-            # A late copy can run after a success without replacing the stream.
             expected += (
-                [f"first {at}", f"last {at}", "succeeded"]
+                [f"first {at}", f"last {at}", run.outcome]
                 for at, other in enumerate(history.runs)
-                if other.task_id == run.task_id and other.outcome == run.outcome == "succeeded"
+                if _may_keep_stream(other, run)
             )
             if told not in expected:
                 yield f"stream: {run} has {run.outcome} in run {number}, but its reader got {told}."
+
+
+def _may_keep_stream(first: Run, copy: Run) -> bool:
+    """A copy with the same outcome need not replace the stream after a success, or if both have run at once."""
+    if first.task_id != copy.task_id or first.outcome != copy.outcome:
+        return False
+    return first.outcome == "succeeded" or copy.started_at < first.ended_at
 
 
 def _check_overlap(name: str, runs: list[Run], capacity_at: Callable[[float], float]) -> Iterator[str]:
