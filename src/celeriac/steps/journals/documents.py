@@ -331,22 +331,22 @@ class JournalStore:
     def copy_to(self, target: JournalStore, slot: Slot) -> None:
         """Copy a journal to another store, unless its task has come further there."""
         assert slot.head is not None
-        head, there = slot.head, target.reread(slot)
-        if there.head is not None and (
-            there.head.id != head.id
-            or there.head.has_ended
-            or (there.head.attempt, there.head.checkpoint_at) > (head.attempt, head.checkpoint_at)
-        ):
+        head = slot.head
+        there = target.reread(slot)
+        if there.head is not None and not _may_replace(there.head, head):
             return
-        if head.has_ended:
+        if head.state == "cancelled":
             if there.head is not None:
-                target.delete(there, is_cancelled=head.state == "cancelled")
+                target.delete(there, is_cancelled=True)
             return
+        # The message of a task that has returned may be unacknowledged, and is then moved too.
+        ttl = KEPT_AFTER_SENDS if head.has_ended else None
         keys = self._segment_keys(head, head.segments)
         for key, found in zip(keys, self._read(keys), strict=True):
             if found is not None:
                 target._store.compare_and_swap(key, ABSENT, found.value)
-        target.write(there, head)
+        if target.write(there, head, ttl) is not None and ttl is not None:
+            target.expire_segments(head, ttl)
 
     def _read_slots(self, keys: Sequence[str]) -> list[Slot]:
         return [
@@ -363,3 +363,12 @@ class JournalStore:
 
     def _segment_key(self, head: Head, number: int) -> str:
         return f"{self._segments}{head.id}/{head.epoch}/{number}"
+
+
+def _may_replace(existing: Head, copied: Head) -> bool:
+    """Return whether a head from another store may take the place of the one that its slot has here."""
+    if existing.id != copied.id:
+        return existing.has_ended and not copied.has_ended
+    if existing.has_ended:
+        return False
+    return (existing.attempt, existing.checkpoint_at) <= (copied.attempt, copied.checkpoint_at)
