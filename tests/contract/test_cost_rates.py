@@ -111,6 +111,17 @@ def test_cheap_call_waits_behind_an_expensive_one(open_shop, work_after):
 
 
 @on_one_store
+def test_parked_call_keeps_no_room_from_those_ahead_of_it(open_shop, work_after, monkeypatch):
+    monkeypatch.setattr("celeriac.flow.rules.LINE_LENGTH", 2)
+    shop = open_shop(SHARING, limits=MODEL)
+    shop.a.apply_async([99], countdown=3500)
+    shop.a.delay(100), shop.a.delay(60), shop.a.delay(61)
+    assert shop.work() == work_after(shop, 3500) == [100]
+    assert len(shop.blocked()) == 1
+    assert work_after(shop, 102) == [100, 60]
+
+
+@on_one_store
 @pytest.mark.parametrize("knows_policy", [True, False])
 def test_backlog_is_parked_counted_and_drained(open_shop, work_after, monkeypatch, knows_policy):
     monkeypatch.setattr("celeriac.flow.rules.LINE_LENGTH", 2)

@@ -60,6 +60,8 @@ INTERRUPTED = "interrupted"
 #: Separates a task id from the suffix that tells two parked messages with that id apart.
 ALIAS_SEPARATOR = "#"
 _ALIAS_SUFFIX = re.compile(r"#[0-9a-f]{12}$")
+#: How many digits at the end of an alias tell the copies of one call apart.
+_COPY_DIGITS = 6
 
 
 class ConcurrencyPermitRequest(NamedTuple):
@@ -512,6 +514,20 @@ def make_second_ticket_for_task(ticket: str, unique: str) -> str:
     """Return a ticket for a second message with the same task id. `unique` distinguishes it from other ones."""
     digest = hashlib.sha256(unique.encode()).hexdigest()[:12]
     return f"{task_id_of_ticket(ticket)}{ALIAS_SEPARATOR}{digest}"
+
+
+def make_ticket_for_copy(ticket: str, unique: str) -> str:
+    """Return a ticket for a message whose own is in use. An alias keeps its first half: see `are_of_one_call`."""
+    alias = make_second_ticket_for_task(ticket, unique)
+    if task_id_of_ticket(ticket) == ticket:
+        return alias
+    return ticket[:-_COPY_DIGITS] + alias[-_COPY_DIGITS:]
+
+
+def are_of_one_call(ticket: str, other: str) -> bool:
+    """Return whether two tickets are known to belong to copies of one call, and not only to share a task id."""
+    is_alias = task_id_of_ticket(ticket) != ticket
+    return is_alias and ticket[:-_COPY_DIGITS] == other[:-_COPY_DIGITS]
 
 
 def task_id_of_ticket(ticket: str) -> str:

@@ -20,7 +20,6 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import deferral_in
 from celeriac.flow.execution import TaskRunLimitEnforcer
 from celeriac.flow.identity import is_unique_or_debounced, policy_has_flow_control
-from celeriac.flow.key_names import RATE_KINDS
 from celeriac.flow.merging.batches import BatchCollector
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
 from celeriac.flow.messages import decode_stored_message, has_own_ticket, permit_ticket_of_task_id
@@ -36,7 +35,6 @@ from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
 from celeriac.message import TaskMessage, wire
-from celeriac.message.attempt import was_deferred
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.runtime import runtime_of
 from celeriac.system.clock import Clock
@@ -220,10 +218,7 @@ class FlowControl:
             self.holds.add(wire.letter_id(message.id, message.generation), request)
             del names[ordered.name]
         self._releaser.cancel_reservations(message, list(names))
-        for limit in limits:
-            if limit.kind in RATE_KINDS and was_deferred(message.headers):
-                with suppress(CeleriacError):  # The ledger drops a task that does not return.
-                    SharedLedger(self.store, limit.name, {}).withdraw(message.id)
+        self.dispatcher.withdraw_from_rates(message)
         self.unique.release_claim(message, "revoked" if ending == "revoked" else "failed")
 
     def forget_failure(self, message: TaskMessage) -> None:

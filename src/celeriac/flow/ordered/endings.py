@@ -15,7 +15,7 @@ from functools import partial
 from celery import states
 
 from celeriac.coordination import ABSENT
-from celeriac.coordination.permits import Permit, PermitHolder, task_id_of_ticket
+from celeriac.coordination.permits import Permit, PermitHolder, are_of_one_call, task_id_of_ticket
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.messages import has_own_ticket, permit_ticket_of_task_id, ticket_of
@@ -106,7 +106,10 @@ class OrderedCallEndings:
         first = self._context.permits.first_parked_messages(limit, 1)
         if first and task_id_of_ticket(first[0].ticket) == task_id:
             # A crash has left a copy of the call, which is sent in its place.
-            return self._is_in_transit(task_id) is False
+            is_in_transit = self._is_in_transit(task_id)
+            if is_in_transit is None:
+                return are_of_one_call(holder.ticket, first[0].ticket)
+            return not is_in_transit
         if not self.has_ended(task_id, holder.ticket):
             return False
         # Ids can be reused, so the end may be that of an earlier call, while this one has yet to start.

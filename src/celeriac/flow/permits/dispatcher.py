@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import dropwhile
@@ -26,9 +27,10 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     Permit,
     Reservation,
-    make_second_ticket_for_task,
+    make_ticket_for_copy,
     task_id_of_ticket,
 )
+from celeriac.errors import CeleriacError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.revocations import has_stored_revocation
@@ -44,6 +46,7 @@ from celeriac.flow.messages import (
 from celeriac.flow.ordered.ordering import DelayedTurns
 from celeriac.flow.permits.direct import DirectRoute, find_direct_route
 from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.throttling.ledger import SharedLedger
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_retry, was_deferred, was_suspended
@@ -282,6 +285,8 @@ class PermitDispatcher:
         for message, limit in blocked:
             if message.is_repeat and limit.kind in PERMIT_KINDS:
                 handoffs += self.cancel_later_reservations(message, limit.name)
+            # The tasks that are ahead of it would otherwise wait for it.
+            self.withdraw_from_rates(message)
         unparked = [
             BlockedMessage(self._context.with_store_eta(with_deduplication_key(message)), limit)
             for message, limit in blocked
@@ -300,7 +305,7 @@ class PermitDispatcher:
                     continue
                 # Another message with this task id is stored. Both must run.
                 ticket = ticket_of(message)
-                message.ticket = make_second_ticket_for_task(ticket, f"{ticket} {message.once}")
+                message.ticket = make_ticket_for_copy(ticket, f"{ticket} {message.once}")
         return handoffs
 
     def cancel_later_reservations(self, message: TaskMessage, blocked_at: str) -> list[ParkedMessage]:
@@ -311,6 +316,16 @@ class PermitDispatcher:
         """
         later = list(dropwhile(blocked_at.__ne__, self._limit_names(message)))[1:]
         return self._cancel_stored_reservations(message, later, None)
+
+    def withdraw_from_rates(self, message: TaskMessage) -> None:
+        """Stop keeping room under named rates for a deferred task, because it is parked or will not run."""
+        if not was_deferred(message.headers):
+            return
+        policy = self._context.policy_for_task(message.name)
+        for limit in self._rules.permit_limits_for(policy, message):
+            if limit.kind in RATE_KINDS:
+                with suppress(CeleriacError):  # The ledger drops a task that does not return.
+                    SharedLedger(self._context.store, limit.name, {}).withdraw(message.id)
 
     def release_after_parking(self, blocked: Sequence[BlockedMessage]) -> list[ParkedMessage]:
         """Do the second half of `park_blocked_messages`. Failures are logged and left to the sweeper."""
