@@ -382,7 +382,8 @@ class UniquenessClaimStore:
             return replace(claim, has_begun=rule.newest_wins), ShouldRunDecision(True, is_holder=True)
 
         decision = self._update_claim_atomically(name, compute_claim_update)
-        if decision.is_handing_over:
+        # A task that runs does this when it ends. Waiting now would delay a start that a rate has already counted.
+        if decision.is_handing_over and not decision.runs:
             return decision._replace(to_send=self.await_hand_over(name))
         return decision
 
