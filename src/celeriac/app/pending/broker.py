@@ -34,6 +34,7 @@ from celeriac.transports.admin import (
     BrokerAdmin,
     DeferralReason,
     DeferredMessageCount,
+    MessageLocation,
     QueueState,
     is_control_or_event_queue,
     name_consumer_after_its_worker,
@@ -118,8 +119,8 @@ class BrokerPendingStore:
     def find(self, task_id: str) -> PendingTask | None:
         if not self.admin.is_searchable:
             raise self._unsupported_operation_error("search its queues")
-        location = self.admin.find(task_id)
-        if location is None or location.queue == self._plan.letters.queue:
+        location = self._locate(task_id)
+        if location is None:
             return None
         consumer = location.consumer and name_consumer_after_its_worker(location.consumer)
         is_waiting = location.state == "delayed" and (location.due_at or 0) > time.time()
@@ -140,6 +141,15 @@ class BrokerPendingStore:
             worker_pid=consumer.pid if consumer else None,
             crashes=location.deliveries,
         )
+
+    def _locate(self, task_id: str) -> MessageLocation | None:
+        location = self.admin.find(task_id)
+        letters = self._plan.letters.queue
+        if location is None or location.queue != letters:
+            return location
+        # The dead letter may belong to another call or message with this id.
+        others = (queue.name for queue in self.admin.queues() if queue.name != letters)
+        return next(filter(None, (self.admin.find(task_id, name) for name in others)), None)
 
     def scan(
         self, selection: TaskFilter, queue: str | None = None, states: Collection[PendingState] | None = None
