@@ -110,7 +110,7 @@ class FlowControl:
             return False
         if self.context.policy_for_task(message.name).ordered:
             return False
-        return self.sweeper.is_new_ordered_task(message.name)
+        return self.sweeper.is_new_ordered_task(message.name, message.position_us / 1e6)
 
     def apply_limits_to_task_run(
         self,

@@ -13,6 +13,8 @@ from kombu.exceptions import OperationalError
 
 from applications.inline_shop import MakeShop, Shop
 from celeriac import NotSent, PartlySent, Policy, Queue, send_many
+from celeriac.errors import CoordinationUnavailable
+from celeriac.flow.ordered.lines import OrderedLines
 from celeriac.message import TaskMessage
 from celeriac.plan import Sending, Spool
 from celeriac.publish import publisher, spool
@@ -195,3 +197,22 @@ def test_an_exit_forwards_the_spool_or_leaves_it_for_the_next_process(spooled: S
         drain_spool_before_exit(spooled.app, open_spool(spooled.plan))
     drain_spool_before_exit(spooled.app, open_spool(spooled.plan))
     assert spooled.work() == [0, 1, 2]
+
+
+def test_an_older_process_leaves_the_calls_of_an_ordered_task_that_nobody_has_recorded(
+    make_shop: MakeShop,
+) -> None:
+    sending = Sending(spool=Spool())
+    older = make_shop(sending=sending)
+    newer = make_shop(sending=sending, tasks={"post": Policy(concurrency=1, ordered=True)})
+
+    @newer.task
+    def post(value: int) -> None:
+        newer.ran.append(value)
+
+    with failing(OrderedLines, "load", CoordinationUnavailable("COORD-001", "the store is down.")):
+        for number in range(3):
+            post.delay(number)
+    assert (drain(older), older.take_queued()) == (0, [])
+    assert drain(newer) == 3
+    assert newer.work(lambda: len(newer.ran) == 3) == [0, 1, 2]

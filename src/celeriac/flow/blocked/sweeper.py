@@ -220,19 +220,25 @@ class BlockedTaskSweeper:
             return not self.is_new_ordered_task(family)
         return kind != "task" or family not in self._read_ordered_lines()
 
-    def is_new_ordered_task(self, task: str) -> bool:
+    def is_new_ordered_task(self, task: str, sent_at: float | None = None) -> bool:
         """Return whether a task that this process lacks has become ordered since it started, as during a deploy.
 
         If this process published its calls, the workers would postpone them, and later calls would overtake them.
+
+        Args:
+            sent_at: When an ordered call of it was sent, on the store's clock. The spool and the outbox can have
+                such a call before any process has recorded the task.
         """
         if task in self._context.app.tasks:
             return False
         self._context.lines.load()
-        members = self._context.lines.members
-        return any(member.task == task and not self._has_started_after(member) for member in members)
+        ordered_since = [member.since for member in self._context.lines.members if member.task == task]
+        if not ordered_since and sent_at is not None:
+            ordered_since = [sent_at]
+        return not all(map(self._has_started_after, ordered_since))
 
-    def _has_started_after(self, member: Member) -> bool:
-        return self._started_at + self._context.clock.offset_s() > member.since
+    def _has_started_after(self, store_time: float) -> bool:
+        return self._started_at + self._context.clock.offset_s() > store_time
 
     def _release_tasks_of_undeclared_limits(self) -> bool:
         """Release tasks of limits that no live worker declares. Return whether more may be left."""
@@ -259,7 +265,9 @@ class BlockedTaskSweeper:
         """
         knows_task = member.task in self._context.app.tasks
         return (
-            self._has_started_after(member) and knows_task and f"ordered/{member.line}" not in self._declared
+            self._has_started_after(member.since)
+            and knows_task
+            and f"ordered/{member.line}" not in self._declared
         )
 
     def _keeps_order(self, due: LimitDueForSweep, ordered_lines: Callable[[], set[str]]) -> bool:
