@@ -6,6 +6,7 @@ it is an error only if no call of the task can run, and a worker only logs it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -90,6 +91,8 @@ def _prevents_every_run(app: Celery, tasks: Mapping[str, BoundTask], found: Loca
             return not _allows_a_run(policy_of(tasks[name]).concurrency)
         case ("tasks", str(name), "expires") if name in tasks:
             return True
+        case ("tasks", str(name), "time_limit" | "soft_time_limit") if name in tasks:
+            return not _can_send_time_limits(tasks[name])
         case ("tasks", _, "unique", "until"):
             return True
         case ("tasks", str(name), "batch", "size") if name in tasks and not found.has_wrong_type:
@@ -106,6 +109,13 @@ def _allows_a_run(concurrency: Any) -> bool:
         return float(concurrency) >= 1
     except (TypeError, ValueError):
         return False
+
+
+def _can_send_time_limits(task: BoundTask) -> bool:
+    """Return False if a limit is negative, or the soft one exceeds the hard one. Zero means no limit."""
+    soft_s = task.soft_time_limit or 0
+    hard_s = task.time_limit or math.inf
+    return bool(0 <= soft_s <= hard_s)
 
 
 def _can_be_routed(app: Celery, task: BoundTask) -> bool:
