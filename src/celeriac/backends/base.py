@@ -6,7 +6,7 @@ import math
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Generator, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar
 
@@ -187,17 +187,22 @@ class ResultBackend(Backend):
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         """Return a task's state and result."""
-        with self._caller_deadline():
+        is_bounded = time_left_s() < math.inf or self._has_retry_limit
+        with deadline(None if is_bounded else _READ_TIMEOUT_S):
             return super().get_task_meta(task_id, cache)
 
-    def call_for_sender(self, call: Callable[..., Any], *args: Any) -> None:
-        """Like `call_with_retries`, for a write that is part of a send. Only a running task can wait indefinitely."""
-        with nullcontext() if current_task else self._caller_deadline():
-            self.call_with_retries(call, *args)
-
-    def _caller_deadline(self) -> AbstractContextManager[None]:
-        is_bounded = time_left_s() < math.inf or self._has_retry_limit
-        return deadline(None if is_bounded else _READ_TIMEOUT_S)
+    def call_for_sender(self, call: Callable[..., Any], *args: Any) -> Any:
+        """Like `call_with_retries`, for a write that is part of a send. Outside a task, only time limits it."""
+        if current_task or self._has_retry_limit:
+            return self.call_with_retries(call, *args)
+        with deadline(_READ_TIMEOUT_S):
+            while True:
+                try:
+                    return call(*args)
+                except ResultsUnavailable:
+                    if time_left_s() <= RETRY_EVERY_S:
+                        raise
+                time.sleep(RETRY_EVERY_S)
 
     def get_state(self, task_id: str) -> Any:
         """Return a task's state, without loading a result that is stored by reference."""
