@@ -139,12 +139,13 @@ def _duplicates(history: History, call: Call) -> list[Call]:
 
 
 def _has_taken_over(history: History, call: Call, earlier: Call) -> bool:
-    """Return whether a unique call has run under the id of an equal one, whose sender could not confirm its send."""
+    """Return whether a unique call has run under the id of an equal one, which was unconfirmed or seemed lost."""
+    seems_lost = call.sent_at > earlier.sent_at + _LATE_AFTER_S
     is_in_doubt = any(
         strike.store == "coordination" and strike.since <= call.sent_at for strike in history.strikes
     )
     is_namesake = earlier.number < call.number and earlier.id == call.id
-    return is_in_doubt and is_namesake and bool(call.runs) and not earlier.runs
+    return (is_in_doubt or seems_lost) and is_namesake and bool(call.runs) and not earlier.runs
 
 
 def _substitutes(history: History, call: Call) -> list[Call]:
