@@ -220,7 +220,8 @@ class Spool:
                 "SEND-004",
                 f"the spool cannot be used: {error}.",
                 at=str(self.path),
-                fix="make the file writable and free some disk space, or set another path in [sending.spool]",
+                fix="make sure that the file is writable and not locked, and that its disk has room, "
+                "or set another path in [sending.spool]",
             ).ending_with("The write may have succeeded anyway." if is_in_doubt else "Nothing was sent.")
             unusable.sent_nothing = not is_in_doubt
             raise unusable from error

@@ -183,7 +183,8 @@ def _has_expected_file_format(connection: Connection, kind: FileFormat, *, may_b
             )
         )
     finally:
-        connection.execute("ROLLBACK")
+        if connection.in_transaction:  # A disk error ends it.
+            connection.execute("ROLLBACK")
     if application == kind.application_id and version > kind.version:
         raise NewerFileError(version)
     if application == kind.application_id:
