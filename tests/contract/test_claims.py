@@ -251,7 +251,7 @@ def test_redelivery_publishes_the_held_call_of_a_dead_worker(
     assert one.ran[-1] == (later, 2)
 
 
-@pytest.mark.parametrize("rival", ["sweeper", "same task ends", "other task starts", "outdated message"])
+@pytest.mark.parametrize("rival", ["sweeper", "same task ends", "other task ends", "outdated message"])
 def test_released_call_is_left_to_the_process_that_is_publishing_it(
     tasks: Callable[[DuplicateCallRule], Tasks], monkeypatch: pytest.MonkeyPatch, rival: str
 ) -> None:
@@ -274,9 +274,12 @@ def test_released_call_is_left_to_the_process_that_is_publishing_it(
         one.take(claims.await_hand_over(one.name))
     elif rival == "same task ends":
         one.take(claims.end_claim(one.name, AGAIN, first, "failed"))
+    elif rival == "other task ends":
+        assert claims.decide_whether_message_runs(one.name, AGAIN, "other", None).runs
+        assert one.broker == [], "its start has not waited"
+        one.take(claims.end_claim(one.name, AGAIN, "other", "succeeded"))
     else:
-        message = (later, 0) if rival == "outdated message" else ("other", None)
-        one.take(claims.decide_whether_message_runs(one.name, AGAIN, *message).to_send)
+        one.take(claims.decide_whether_message_runs(one.name, AGAIN, later, 0).to_send)
     assert one.broker == [(later, 1, 3)]
 
 
