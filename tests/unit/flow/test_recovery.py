@@ -49,6 +49,18 @@ def skip_minutes() -> Iterator[SkipMinutes]:
         yield skip
 
 
+def test_a_worker_that_lacks_a_batch_task_leaves_its_queue_due(make_shop: MakeShop) -> None:
+    older = make_shop(UNIQUE)
+    newer = make_shop(UNIQUE, Policy(batch=Batch(size=3)))
+    newer.flow.sweeper.announce_own_limits_and_read_others()
+    newer.b.delay("only")
+    eventually(lambda: newer.flow.store.permits.seconds_until_sweep("") <= 0)
+    older.flow.sweeper.sweep_due_limits()
+    assert older.take_queued() == []
+    newer.flow.sweeper.sweep_due_limits()
+    assert len(newer.take_queued()) == 1
+
+
 @pytest.mark.parametrize("loses_reply", [False, True])
 @pytest.mark.parametrize("step", ["request_claim", "confirm_published"])
 def test_a_unique_call_runs_although_its_claim_could_not_be_written(

@@ -152,7 +152,8 @@ class BlockedTaskSweeper:
         self._context.permits.postpone_sweeps(delays)
         if errors:
             raise errors[0]
-        return has_orphans or len(due) == _LIMITS_PER_SWEEP
+        has_progressed = any(delays.values())
+        return has_orphans or (len(due) == _LIMITS_PER_SWEEP and has_progressed)
 
     def may_have_blocked_tasks(self) -> bool:
         """Return whether tasks may be blocked. Otherwise a worker neither creates the store nor imports its driver."""
@@ -316,7 +317,8 @@ class BlockedTaskSweeper:
             family = self._names.parse_group_label(due.group).family if due.group else ""
             is_foreign = not self._rules.is_limit_declared_in_plan(kind, family)
             if is_foreign and not self._is_undeclared_limit(kind, family):
-                return _SweepResult([], timedelta(seconds=1))  # Only another worker can build this batch.
+                # Only another worker can build this batch, and it must find the queue due whenever it looks.
+                return _SweepResult([], timedelta())
             return _SweepResult(self._batches.build_due_batches(due.limit))
         if kind == "paused":
             self._context.overrides.refresh()
