@@ -90,6 +90,16 @@ def test_calls_stay_parked_until_a_batch_replaces_them(permits: PermitStore, lim
     assert permits.active_limit_names(limit, 10) == [f"{limit}/sent"]
 
 
+def test_another_call_with_the_same_id_is_not_replaced_by_a_stale_batch(
+    permits: PermitStore, limit: str
+) -> None:
+    gather(permits, [call(limit, "a", 1), call(limit, "b", 2)], LONG)
+    stale = ParkedTaskTransfer(limit, ["a", "b"], batch(limit), expected=b"an earlier message of a")
+    assert permits.transfer_parked_tasks([stale], LONG) == [False]
+    assert waiting(permits, limit) == ["a", "b"]
+    assert permits.transfer_parked_tasks([stale._replace(expected=b"message of a")], LONG) == [True]
+
+
 def test_withdrawn_call_cannot_be_batched(permits: PermitStore, limit: str) -> None:
     gather(permits, [call(limit, who) for who in "abc"], LONG)
     assert permits.remove_parked_task(limit, "b")

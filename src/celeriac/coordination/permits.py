@@ -126,14 +126,15 @@ class ParkedTaskTransfer(NamedTuple):
     """A request to remove parked tasks from one limit, and store one message for publishing in their place.
 
     Attributes:
-        must_be_unchanged: Whether the parked message must be that of `handoff`. Since it was read, its task may have
-            been released and parked again, and the broker would discard the older message as a duplicate.
+        handoff: It replaces any other with its limit and ticket, so one of the two must be unique.
+        expected: The message that must still be parked under the first ticket, if any. Since it was read, it may have
+            been released, and a later message or another call with its task id may have taken the ticket.
     """
 
     limit: str
     tickets: Sequence[str]
     handoff: ParkedMessage
-    must_be_unchanged: bool = False
+    expected: bytes = b""
 
 
 class Reservation(NamedTuple):

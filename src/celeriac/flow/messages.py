@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from uuid import uuid4
 
-from celeriac.coordination.permits import make_second_ticket_for_task, task_id_of_ticket
+from celeriac.coordination.permits import ParkedMessage, make_second_ticket_for_task, task_id_of_ticket
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry, needs_call_name
@@ -86,3 +86,9 @@ def decode_stored_message(payload: bytes) -> TaskMessage:
     """
     (message,) = decode_record(payload)
     return message
+
+
+def make_handoff(limit: str, message: TaskMessage) -> ParkedMessage:
+    """Return a hand-off for a message that leaves its queue out of turn. Another call can have the same task id."""
+    ticket = make_second_ticket_for_task(ticket_of(message), uuid4().hex)
+    return ParkedMessage(limit, ticket, encode_stored_message(message))

@@ -82,7 +82,7 @@ def _parked_tasks_of_key(flow: FlowControl, limit: str, key: str) -> Iterator[Pa
 def _route_again(flow: FlowControl, tasks: Sequence[ParkedMessage]) -> None:
     target = flow.context.names.permit_queue_name("sent", f"routing {uuid4().hex}")
     transfers = [
-        ParkedTaskTransfer(task.limit, [task.ticket], task._replace(limit=target), must_be_unchanged=True)
+        ParkedTaskTransfer(task.limit, [task.ticket], task._replace(limit=target), task.message)
         for task in tasks
     ]
     applied = flow.context.permits.transfer_parked_tasks(transfers, RESEND_AFTER)

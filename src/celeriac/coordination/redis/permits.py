@@ -147,10 +147,7 @@ class RedisPermitStore:
         # Each transfer has the keys of two limits.
         for chunk in split_into_requests(transfers, lambda move: len(move.handoff.message), _CHUNK // 2):
             limits = _flatten((move.limit, move.handoff.limit) for move in chunk)
-            arguments = _flatten(
-                (move.limit, *move.handoff, int(move.must_be_unchanged), len(move.tickets), *move.tickets)
-                for move in chunk
-            )
+            arguments = _flatten(map(_transfer_arguments, chunk))
             applied += map(bool, self._run_permit_script("transfer", limits, to_ms(sweep_after), *arguments))
         return applied
 
@@ -160,7 +157,7 @@ class RedisPermitStore:
         next_handoffs: list[ParkedMessage] = []
         for chunk in _split_into_chunks(handoffs):
             arguments = _flatten(
-                (limit, ticket, hashlib.sha1(message, usedforsecurity=False).hexdigest(), _to_ms_or_zero(ttl))
+                (limit, ticket, _sha1(message), _to_ms_or_zero(ttl))
                 for (limit, ticket, message), ttl in chunk
             )
             next_handoffs += _parse_parked_messages(
@@ -527,3 +524,13 @@ def _to_ms_or_zero(span: timedelta) -> int:
 
 def _parse_parked_messages(replies: Sequence[Any]) -> list[ParkedMessage]:
     return [ParkedMessage(limit.decode(), ticket.decode(), message) for limit, ticket, message in replies]
+
+
+def _sha1(message: bytes) -> str:
+    """Return the digest by which a script recognizes a stored message."""
+    return hashlib.sha1(message, usedforsecurity=False).hexdigest()
+
+
+def _transfer_arguments(move: ParkedTaskTransfer) -> tuple[str | bytes | int, ...]:
+    expected = _sha1(move.expected) if move.expected else ""
+    return move.limit, *move.handoff, expected, len(move.tickets), *move.tickets

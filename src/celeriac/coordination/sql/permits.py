@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from itertools import zip_longest
 from typing import cast
 
 from celeriac.coordination.permits import (
@@ -240,5 +241,5 @@ def _transfer(
 
 
 def _lock_parked_tasks(source: LockedLimit, transfer: ParkedTaskTransfer) -> list[Reply]:
-    expected = transfer.handoff.message if transfer.must_be_unchanged else None
-    return [source.add(sql.LOCK_PARKED, ticket=ticket, message=expected) for ticket in transfer.tickets]
+    messages = zip_longest(transfer.tickets, [transfer.expected or None])
+    return [source.add(sql.LOCK_PARKED, ticket=ticket, message=message) for ticket, message in messages]

@@ -256,7 +256,7 @@ def _move_parked_tasks(
         # As hand-offs, they cannot be released by a worker of the old broker while they are being copied.
         leaving = source.names.permit_queue_name("sent", f"moving {uuid4().hex}")
         transfers = [
-            ParkedTaskTransfer(entry.limit, [entry.ticket], entry._replace(limit=leaving))
+            ParkedTaskTransfer(entry.limit, [entry.ticket], entry._replace(limit=leaving), entry.message)
             for entry in entries
         ]
         applied = source.permits.transfer_parked_tasks(transfers, RESEND_AFTER)

@@ -26,7 +26,7 @@ from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import PermitQueueSpec, digest_if_too_long
 from celeriac.flow.messages import (
     decode_stored_message,
-    encode_stored_message,
+    make_handoff,
     ticket_of,
 )
 from celeriac.message import TaskMessage, wire
@@ -94,6 +94,7 @@ class BatchCollector:
             stored = self._context.permits.first_parked_messages(limit, batch.size)
             if len(stored) < min_size or self._follows_unplaced_batch(stored[0], handoffs):
                 break
+            encoded = {parked.ticket: parked.message for parked in stored}
             # If another process closes the same batch first, the transfer fails and changes nothing.
             for calls, message in self._merge_calls_into_batches(
                 [decode_stored_message(parked.message) for parked in stored]
@@ -102,12 +103,9 @@ class BatchCollector:
                 task_id = message.id
                 if self._context.policy_for_task(task).concurrency == 1:
                     message.place = self._take_place(limit, message.position_us)
-                handoff = ParkedMessage(
-                    self._names.permit_queue_name("sent", task),
-                    ticket_of(message),
-                    encode_stored_message(message),
-                )
-                transfer = ParkedTaskTransfer(limit, [ticket_of(call) for call in calls], handoff)
+                handoff = make_handoff(self._names.permit_queue_name("sent", task), message)
+                tickets = [ticket_of(call) for call in calls]
+                transfer = ParkedTaskTransfer(limit, tickets, handoff, encoded[tickets[0]])
                 if self._context.permits.transfer_parked_tasks([transfer], batch.wait) != [True]:
                     break  # The remaining calls must follow that process's batch.
                 handoffs.append(handoff)

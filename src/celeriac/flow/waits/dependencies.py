@@ -29,6 +29,7 @@ from celeriac.flow.key_names import Kind, ParkedTaskGroup, PermitQueueSpec, dige
 from celeriac.flow.messages import (
     decode_stored_message,
     encode_stored_message,
+    make_handoff,
     permit_ticket_of_task_id,
     ticket_of,
 )
@@ -399,15 +400,9 @@ class TaskDependencyTracker:
         return handoffs
 
     def _remove_from_wait_queue(self, parked: ParkedMessage, replacement: TaskMessage) -> list[ParkedMessage]:
-        limit, ticket, _ = parked
-        handoff = ParkedMessage(
-            self._names.permit_queue_name("sent", replacement.name),
-            ticket,
-            encode_stored_message(replacement),
-        )
-        (is_taken,) = self._context.permits.transfer_parked_tasks(
-            [ParkedTaskTransfer(limit, [ticket], handoff)], RESEND_AFTER
-        )
+        handoff = make_handoff(self._names.permit_queue_name("sent", replacement.name), replacement)
+        transfer = ParkedTaskTransfer(parked.limit, [parked.ticket], handoff, parked.message)
+        (is_taken,) = self._context.permits.transfer_parked_tasks([transfer], RESEND_AFTER)
         return [handoff] if is_taken else []
 
     def _timer_queue_name_and_ticket(self, message: TaskMessage) -> tuple[str, str]:

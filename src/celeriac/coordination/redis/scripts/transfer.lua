@@ -1,15 +1,17 @@
--- Two limits for each transfer. ARGV: sweep delay, then for each: source, target, ticket, message, 1 if that must be
--- the parked one, count, tickets.
+-- Two limits for each transfer. ARGV: sweep delay, then for each: source, target, ticket, message, the digest of
+-- the message that the first ticket must have or nothing, count, tickets.
 local applied, at = {}, 2
 for number = 1, limit_count / 2 do
-  local source, target, ticket, message, must_be_unchanged, count = unpack(ARGV, at, at + 5)
+  local source, target, ticket, message, expected, count = unpack(ARGV, at, at + 5)
   local _, _, _, waiting, messages = keys_of(number * 2 - 1)
   local _, target_runs, target_called, _, target_messages = keys_of(number * 2)
   local first, last = at + 6, at + 5 + count
   at, applied[number] = last + 1, 1
   for each = first, last do
     if not redis.call('ZSCORE', waiting, ARGV[each]) then applied[number] = 0 end
-    if must_be_unchanged == '1' and redis.call('HGET', messages, ARGV[each]) ~= message then applied[number] = 0 end
+  end
+  if expected ~= '' and redis.sha1hex(redis.call('HGET', messages, ARGV[first]) or '') ~= expected then
+    applied[number] = 0
   end
   if applied[number] == 1 then
     for each = first, last do
