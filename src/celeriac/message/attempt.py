@@ -56,6 +56,14 @@ class Attempt(NamedTuple):
         return cls(message.generation, retries, message.suspensions, message.deferrals or 0)
 
 
+def is_earlier_copy(message: TaskMessage, later: TaskMessage) -> bool:
+    """Return whether two messages belong to one call, and the second makes the first unnecessary."""
+    if message.call is None or message.call != later.call or message.resent != later.resent:
+        return False
+    # An exchange can copy a call to several queues, and it must then run in each.
+    return message.queue == later.queue and Attempt.of(message) < Attempt.of(later)
+
+
 def is_repeat(headers: Mapping[str, Any]) -> bool:
     """Return whether the call was accepted earlier, with another message."""
     return not _REPEATS.isdisjoint(headers) or bool(headers.get("retries"))

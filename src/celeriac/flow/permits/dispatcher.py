@@ -20,10 +20,12 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from celeriac.compat.python import cached_property
 from celeriac.coordination.permits import (
+    RESEND_AFTER,
     UNLIMITED,
     ConcurrencyPermitRequest,
     GateLimit,
     ParkedMessage,
+    ParkedTaskTransfer,
     ParkTaskRequest,
     Permit,
     Reservation,
@@ -40,6 +42,7 @@ from celeriac.flow.messages import (
     assign_own_ticket,
     decode_stored_message,
     encode_stored_message,
+    make_handoff,
     ticket_of,
     with_deduplication_key,
 )
@@ -49,7 +52,7 @@ from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.throttling.ledger import SharedLedger
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
-from celeriac.message.attempt import is_retry, was_deferred, was_suspended
+from celeriac.message.attempt import is_earlier_copy, is_retry, was_deferred, was_suspended
 
 #: How long a reservation lasts before the sweeper asks whether its message was lost.
 RESERVATION = timedelta(seconds=60)
@@ -301,12 +304,37 @@ class PermitDispatcher:
             handoffs += result.handoffs
             unparked = [unparked[index] for index in result.conflicts if index < len(unparked)]
             for message, _ in unparked:
-                if self._dependencies.remove_outdated_wait(message):
+                if self._dependencies.remove_outdated_wait(message) or self._remove_earlier_copy(message):
                     continue
                 # Another message with this task id is stored. Both must run.
                 ticket = ticket_of(message)
                 message.ticket = make_ticket_for_copy(ticket, f"{ticket} {message.once}")
         return handoffs
+
+    def _remove_earlier_copy(self, message: TaskMessage) -> bool:
+        """Remove an earlier message of a deferred call from under its ticket, and return whether there was one.
+
+        A sender that gets no reply to its parking also publishes the message. The broker would discard the parked
+        copy as a duplicate, and the reservation of that copy would hold up the limit.
+        """
+        # Removing the copy of an ordered call would let the next call start before this one is parked.
+        if not was_deferred(message.headers) or self._ordered_limit_for(message):
+            return False
+        permits = self._context.permits
+        found = permits.find_parked_task(ticket_of(message))
+        if found is None or found[0].ticket != ticket_of(message):
+            return False
+        stored = found[0]
+        parked = decode_stored_message(stored.message)
+        if not is_earlier_copy(parked, message):
+            return False
+        handoff = make_handoff(self._names.permit_queue_name("sent", parked.name), parked)
+        transfer = ParkedTaskTransfer(stored.limit, [stored.ticket], handoff, stored.message)
+        if permits.transfer_parked_tasks([transfer], RESEND_AFTER) != [True]:
+            return False
+        permits.confirm_released_tasks_published([(handoff, timedelta())])
+        self._dependencies.cancel_timeout_timer(parked)
+        return True
 
     def cancel_later_reservations(self, message: TaskMessage, blocked_at: str) -> list[ParkedMessage]:
         """Cancel a blocked task's reservations in the limits after `blocked_at`, and return the hand-offs.
