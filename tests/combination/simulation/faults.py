@@ -18,6 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -29,6 +30,7 @@ from psycopg.pq import TransactionStatus
 
 from celeriac.stores import postgres_listener
 from celeriac.stores.postgres_connection import AutocommitConnection
+from celeriac.stores.sqlite import retry_while_locked
 from simulation.scenario import Fault
 from simulation.scheduler import EPOCH, SCHEDULER, Process
 
@@ -48,6 +50,7 @@ DISTANT_SENDER = "sender-far"
 _DISTANCE = 30
 #: How many functions name the site of a hand-off.
 _SITE_DEPTH = 3
+_SQLITE_DEFAULT_WAIT_S = 5.0
 _HARNESS = "simulation"
 _CLOCK_KEY = "simulation:clock"
 
@@ -276,12 +279,22 @@ def _intercept_sqlite() -> None:
         database: str, *args: Any, factory: Any = sqlite3.Connection, **options: Any
     ) -> Any:
         store = Path(str(database).partition("?")[0]).stem.partition("-")[0]
+        # SQLite's own wait for a lock takes real time, in which the simulated process that holds it cannot run.
+        lock_wait_s = options.get("timeout", _SQLITE_DEFAULT_WAIT_S)
+        if store == "outbox":
+            options["timeout"] = 0
+
+        class PatientCursor(sqlite3.Cursor):
+            def execute(self, sql: str, parameters: Any = ()) -> Any:
+                return retry_while_locked(super().execute, lock_wait_s, sql, parameters)
 
         class Intercepted(factory):
             committed_changes = 0
 
             def cursor(self, *args: Any) -> Any:
                 INJECTOR.reach(store, _sqlite_error)
+                if store == "outbox":
+                    return super().cursor(PatientCursor)
                 return super().cursor(*args)
 
             def execute(self, sql: str, parameters: Any = ()) -> Any:
@@ -295,7 +308,7 @@ def _intercept_sqlite() -> None:
                 return execute(sql, parameters)
 
             def commit(self) -> None:
-                self._commit(super().commit)
+                self._commit(partial(retry_while_locked, super().commit, lock_wait_s))
 
             def _commit(self, commit: Callable[[], T]) -> T:
                 if self.total_changes == self.committed_changes:
