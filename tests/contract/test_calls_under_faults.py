@@ -586,7 +586,8 @@ def test_a_timeout_survives_a_crash_after_parking(shop, send):
     shop.drain()
     timer, waiting = sorted(parked(shop), key=lambda stored: not stored.ticket.startswith("until:"))
     (handoff,) = shop.flow.dependencies.release_timed_out_task(decode_stored_message(timer.message))
-    assert (handoff.ticket, decode_stored_message(waiting.message).resume.suspensions) == (result.id, 2)
+    assert decode_stored_message(handoff.message).id == result.id
+    assert decode_stored_message(waiting.message).resume.suspensions == 2
 
 
 def test_only_the_lost_children_of_a_group_count_as_lost(shop, send):
