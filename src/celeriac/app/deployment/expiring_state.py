@@ -12,6 +12,7 @@ from celeriac.coordination import ABSENT, RateSpec
 from celeriac.coordination.protocol import MARKER, Deadline
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import StoreKeyNames
+from celeriac.flow.merging.claims import newest_call_key
 
 
 def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
@@ -38,6 +39,7 @@ def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
     return (
         "breaker:",
         "revoked:",  # revoked tasks that a unique call must not join
+        newest_call_key(names.prefix),  # calls after which an older duplicate must not start
         names.permit_queue_name("task_rate", ""),  # named rates
         names.permit_queue_name("limit_rate", ""),  # named rates, and the pauses of `pause_limit`
         names.document_key("ended:"),  # ordered calls that have ended without a result

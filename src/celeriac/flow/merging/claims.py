@@ -200,6 +200,11 @@ def claim_document_key(name: str) -> str:
     return f"claim:{name}"
 
 
+def newest_call_key(name: str) -> str:
+    """Return the key of the document that records the newest call of a claim that has started."""
+    return f"newest:{name}"
+
+
 class UniquenessClaimStore:
     """The claims in one coordination store. Every method raises `CoordinationError` if it is unavailable.
 
@@ -482,7 +487,7 @@ class UniquenessClaimStore:
 
         Between two holders of the claim, the later holder is the newer call, whatever the senders' clocks say.
         """
-        key = f"newest:{name}"
+        key = newest_call_key(name)
         store = self._store()
         while True:
             document = store.load_document(key)
