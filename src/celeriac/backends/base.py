@@ -192,7 +192,7 @@ class ResultBackend(Backend):
             return super().get_task_meta(task_id, cache)
 
     def call_for_sender(self, call: Callable[..., Any], *args: Any) -> Any:
-        """Like `call_with_retries`, for a write that is part of a send. Outside a task, only time limits it."""
+        """Call a function that writes for a sender. Outside a task, retry it until `_READ_TIMEOUT_S` has passed."""
         if current_task or self._has_retry_limit:
             return self.call_with_retries(call, *args)
         with deadline(_READ_TIMEOUT_S):

@@ -518,7 +518,7 @@ def make_second_ticket_for_task(ticket: str, unique: str) -> str:
 
 
 def make_ticket_for_copy(ticket: str, unique: str) -> str:
-    """Return a ticket for a message whose own is in use. An alias keeps its first half: see `are_of_one_call`."""
+    """Return a new ticket for a message whose ticket is in use. `are_of_one_call` relates it to an old alias."""
     alias = make_second_ticket_for_task(ticket, unique)
     if task_id_of_ticket(ticket) == ticket:
         return alias
@@ -526,7 +526,7 @@ def make_ticket_for_copy(ticket: str, unique: str) -> str:
 
 
 def are_of_one_call(ticket: str, other: str) -> bool:
-    """Return whether two tickets are known to belong to copies of one call, and not only to share a task id."""
+    """Return whether two tickets belong to copies of one call. Sharing a task id is not enough."""
     is_alias = task_id_of_ticket(ticket) != ticket
     return is_alias and ticket[:-_COPY_DIGITS] == other[:-_COPY_DIGITS]
 

@@ -89,6 +89,6 @@ def decode_stored_message(payload: bytes) -> TaskMessage:
 
 
 def make_handoff(limit: str, message: TaskMessage) -> ParkedMessage:
-    """Return a hand-off for a message that leaves its queue out of turn. Another call can have the same task id."""
+    """Return a hand-off with a unique ticket, so that it cannot replace another call with the same task id."""
     ticket = make_second_ticket_for_task(ticket_of(message), uuid4().hex)
     return ParkedMessage(limit, ticket, encode_stored_message(message))

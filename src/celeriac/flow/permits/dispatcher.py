@@ -312,7 +312,7 @@ class PermitDispatcher:
         return handoffs
 
     def _remove_earlier_copy(self, message: TaskMessage) -> bool:
-        """Remove an earlier message of a deferred call from under its ticket, and return whether there was one.
+        """Remove the parked copy that a deferred message supersedes, and return whether there was one.
 
         A sender that gets no reply to its parking also publishes the message. The broker would discard the parked
         copy as a duplicate, and the reservation of that copy would hold up the limit.
@@ -565,7 +565,7 @@ class PermitDispatcher:
         return ParkTaskRequest(request, group, stored, blocked.limit.sweep_after, marker)
 
     def _is_behind_own_run(self, message: TaskMessage, limit: PermitQueueSpec) -> bool:
-        """Return whether an `ordered` call has come back while a run of it, or of its copy, holds the key."""
+        """Return whether an `ordered` call is being parked again while its own ticket still holds the key."""
         if not message.is_repeat:
             return False
         ordered = self._ordered_limit_for(message)

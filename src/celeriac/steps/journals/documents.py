@@ -366,7 +366,7 @@ class JournalStore:
 
 
 def _may_replace(existing: Head, copied: Head) -> bool:
-    """Return whether a head from another store may take the place of the one that its slot has here."""
+    """Return whether a copied head may overwrite the existing head in the target store."""
     if existing.id != copied.id:
         return existing.has_ended and not copied.has_ended
     if existing.has_ended:
