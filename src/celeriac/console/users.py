@@ -18,6 +18,8 @@ Scope = MutableMapping[str, Any]
 Authenticator = Callable[[Scope], Actor | None]
 #: The session key of the signed-in user's name, the session's expiry time, and the user's allowed groups.
 SESSION_USER = "account"
+#: The session key of the domain that the user's account belongs to, according to the provider.
+SESSION_DOMAIN = "domain"
 
 _PROXY_HEADERS = frozenset(
     {b"forwarded", b"via", b"x-real-ip", b"x-original-forwarded-for", b"cf-connecting-ip"}
@@ -45,8 +47,10 @@ class UserAuthenticator:
             return Actor(self._local_user, "console") if is_local_request(scope) else None
         if self.uses_oidc and not authorization:
             name, expires_at, groups = scope["session"].get(SESSION_USER) or ("", 0, ())
+            if time.time() >= expires_at:
+                return None
             # Checked on every request, so that removing a user from the plan ends their session.
-            return authorize_oidc_user(self._console, name, groups) if time.time() < expires_at else None
+            return authorize_oidc_user(self._console, name, groups, scope["session"].get(SESSION_DOMAIN, ""))
         scheme, _, credentials = authorization.partition(" ")
         match scheme.lower():
             case "basic":
@@ -75,8 +79,15 @@ class UserAuthenticator:
         )
 
 
-def authorize_oidc_user(console: Console, name: str, groups: Collection[str]) -> Actor | None:
-    """Return a provider's user with their permissions, or None if neither `roles` nor `allow` includes them."""
+def authorize_oidc_user(console: Console, name: str, groups: Collection[str], domain: str) -> Actor | None:
+    """Return a provider's user with their permissions, or None if neither `roles` nor `allow` includes them.
+
+    Args:
+        console: The plan's settings.
+        name: The value of the claim that identifies users.
+        groups: The user's groups.
+        domain: The domain that the account belongs to, or "" if there is none.
+    """
     assert console.oidc is not None
     normalize = _lower_ascii if console.oidc.user == "email" else str
     roles: Mapping[str, str] = {normalize(user): role for user, role in console.roles.items()}
@@ -88,7 +99,8 @@ def authorize_oidc_user(console: Console, name: str, groups: Collection[str]) ->
             matches = entry.removeprefix("group:") in groups
         elif entry.startswith("@"):
             # Other claims can look like an address, but the provider does not verify them.
-            matches = console.oidc.user == "email" and user.endswith(normalize(entry))
+            has_address = console.oidc.user == "email" and user.endswith(normalize(entry))
+            matches = has_address and normalize(entry) == normalize(f"@{domain}")
         else:
             matches = entry in ("*", name) or normalize(entry) == user
         if matches:

@@ -1,10 +1,15 @@
 """Signing in by OpenID Connect, with a provider that answers over HTTP."""
 
+import json
+import threading
 import time
-from urllib.parse import urlsplit
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, urlsplit
 
 import httpx
 import pytest
+from joserfc import jwt
+from joserfc.jwk import ECKey
 from msgspec.structs import replace
 from oidc_provider_mock import User, run_server_in_thread
 
@@ -149,3 +154,132 @@ def test_a_session_ends_after_some_hours(console, monkeypatch):
 def test_unreachable_provider_is_reported(console):
     answer = console(issuer=f"http://127.0.0.1:{free_port()}").get("/signin")
     assert (answer.status_code, "CONSOLE-032" in answer.text) == (503, True)
+
+
+class StandIn(ThreadingHTTPServer):
+    """A provider that signs in one user without asking, and can give itself the name of a real one."""
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), StandInHandler)
+        self.url = self.issuer = f"http://127.0.0.1:{self.server_port}"
+        self.key = ECKey.generate_key(auto_kid=True)
+        self.claims = {"email": "vic@shop.example", "email_verified": True}
+        self.listed_scopes = self.granted_scopes = ["openid", "email", "profile"]
+        self.requests = []
+
+
+class StandInHandler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        provider, url = self.server, urlsplit(self.path)
+        if url.path == "/authorize":
+            asked = dict(parse_qsl(url.query))
+            provider.requests.append(asked)
+            is_granted = set(asked["scope"].split()) <= set(provider.granted_scopes)
+            answer = "code=1" if is_granted else "error=invalid_scope"
+            self.send_response(302)
+            self.send_header("location", f"{asked['redirect_uri']}?state={asked['state']}&{answer}")
+            self.end_headers()
+        elif url.path == "/keys":
+            self.reply(keys=[provider.key.as_dict(private=False)])
+        else:
+            self.reply(
+                issuer=provider.issuer,
+                jwks_uri=f"{provider.url}/keys",
+                authorization_endpoint=f"{provider.url}/authorize",
+                token_endpoint=f"{provider.url}/token",
+                scopes_supported=provider.listed_scopes,
+                id_token_signing_alg_values_supported=["ES256"],
+            )
+
+    def do_POST(self):
+        self.rfile.read(int(self.headers["content-length"]))
+        provider, now = self.server, int(time.time())
+        asked = provider.requests[-1]
+        claims = {"iss": provider.issuer, "aud": "console", "sub": "1", "iat": now, "exp": now + 600}
+        claims |= {"nonce": asked["nonce"], **provider.claims}
+        if "groups" in asked["scope"].split():
+            claims["groups"] = ["support"]
+        token = jwt.encode({"alg": "ES256", "kid": provider.key.kid}, claims, provider.key)
+        self.reply(access_token="1", token_type="Bearer", id_token=token)
+
+    def reply(self, **document):
+        self.send_response(200)
+        self.send_header("content-type", "application/json")
+        self.end_headers()
+        self.wfile.write(json.dumps(document).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def stand_in():
+    with StandIn() as provider:
+        threading.Thread(target=provider.serve_forever, args=(0.01,), daemon=True).start()
+        yield provider
+        provider.shutdown()
+
+
+def sign_in_at(provider, client):
+    response = client.get("/signin?to=/queues")
+    while response.headers.get("location", "").startswith(provider.url):
+        response = client.get(httpx.get(response.headers["location"], timeout=60).headers["location"])
+    return response
+
+
+def test_the_groups_scope_is_requested_only_if_the_plan_names_a_group(console, stand_in):
+    stand_in.listed_scopes = stand_in.granted_scopes = [*stand_in.listed_scopes, "groups"]
+    for entry in ("group:support", "@shop.example"):
+        client = console(issuer=stand_in.url, allow=(entry,))
+        sign_in_at(stand_in, client)
+        assert client.get("/audit").status_code == 200
+    assert ["groups" in asked["scope"] for asked in stand_in.requests] == [True, False]
+
+
+def test_a_provider_without_the_groups_scope_is_not_asked_for_it(console, stand_in):
+    response = sign_in_at(stand_in, console(issuer=stand_in.url, allow=("group:support",)))
+    assert [asked["scope"] for asked in stand_in.requests] == ["openid email profile"]
+    assert (response.status_code, 'did not send a "groups" claim' in response.text) == (403, True)
+
+
+def test_sign_in_continues_without_a_groups_scope_that_this_client_may_not_use(console, stand_in):
+    stand_in.listed_scopes = [*stand_in.listed_scopes, "groups"]
+    stand_in.claims["groups"] = ["support"]
+    response = sign_in_at(stand_in, console(issuer=stand_in.url, allow=("group:support",)))
+    assert response.headers["location"] == f"{URL}/queues"
+
+
+def test_a_provider_that_refuses_every_scope_ends_the_sign_in(console, stand_in):
+    stand_in.listed_scopes, stand_in.granted_scopes = ["groups"], []
+    response = sign_in_at(stand_in, console(issuer=stand_in.url, allow=("group:support",)))
+    assert (len(stand_in.requests), "CONSOLE-031" in response.text) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "claims", "entry", "is_admitted"),
+    [
+        ("https://accounts.google.com", {"hd": "shop.example"}, "@Shop.example", True),
+        ("https://accounts.google.com", {}, "@shop.example", False),
+        ("accounts.google.com", {"hd": "other.example"}, "@shop.example", False),
+        ("https://accounts.google.com", {}, "vic@shop.example", True),
+        ("https://accounts.google.com", {"email": "vic@gmail.com"}, "@gmail.com", True),
+    ],
+)
+def test_a_domain_admits_only_the_google_accounts_that_it_manages(
+    console, stand_in, name, claims, entry, is_admitted
+):
+    stand_in.issuer = name
+    stand_in.claims |= claims
+    client = console(issuer=stand_in.url, allow=(entry,))
+    response = sign_in_at(stand_in, client)
+    assert client.get("/audit").status_code == (200 if is_admitted else 401)
+    assert ("is not managed by shop.example" in response.text) != is_admitted
+
+
+def test_a_personal_google_account_loses_its_session_when_only_its_domain_is_still_allowed(console, stand_in):
+    stand_in.issuer = "https://accounts.google.com"
+    before = console(issuer=stand_in.url, allow=("vic@shop.example",))
+    after = console(issuer=stand_in.url, allow=("@shop.example",))
+    sign_in_at(stand_in, before)
+    after.cookies = before.cookies
+    assert (before.get("/audit").status_code, after.get("/audit").status_code) == (200, 401)
