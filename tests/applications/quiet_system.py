@@ -100,7 +100,6 @@ class QuietSystem:
         history = SimpleNamespace(find=lambda *_: [], key_digests=lambda _: {}, close=lambda: None)
         monkeypatch.setattr("celeriac.doctor.detection.changes.RunStore", lambda *_: history)
         monkeypatch.setattr("celeriac.doctor.detection.changes.StatsStore", lambda *_: self)
-        monkeypatch.setattr("celeriac.doctor.rules.schedules.scheduler_class", lambda _: CELERIAC_SCHEDULER)
 
     def _send(self):
         chance = self._chance
@@ -266,7 +265,8 @@ class QuietSystem:
         return SimpleNamespace(
             plan=self.plan,
             now=now,
-            load=lambda: None,
+            app=reading(SimpleNamespace(conf=SimpleNamespace(beat_scheduler=CELERIAC_SCHEDULER))),
+            beats=reading([]),
             queues=reading(queues),
             waiting_tasks=reading(sample),
             live_consumers=lambda: consumers,

@@ -133,12 +133,15 @@ class Project:
         plan = selected if urls is None else apply_app_urls(selected, urls)
         error = self._app_error
         if plan.broker.endswith("://...") or (error is not None and self._leaves_broker_to_app):
+            remedy = "fix the app"
+            if error is not None and error.fix:
+                remedy = error.fix
             raise AppError(
                 "APP-037",
                 "the broker is unknown, because the plan leaves its address to the app, and "
                 + (error.message if error else "the app sets no broker_url"),
                 at=error.at if error else f"{declared.source}, [celeriac].broker",
-                fix="fix the app, or set CELERY_BROKER_URL to the broker that its workers use",
+                fix=f"{remedy}; or set CELERY_BROKER_URL to the broker that its workers use",
             )
         if plan is not selected:
             register_celery_settings_source(plan, self, Project._read_celery_app_settings)

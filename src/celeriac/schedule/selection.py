@@ -16,8 +16,8 @@ def _import_path(scheduler: str | type) -> str:
     return _ALIASES.get(scheduler) or ":".join(str(scheduler).replace(":", ".").rsplit(".", 1))
 
 
-def is_celeriac_scheduler(scheduler: str) -> bool:
-    """Return whether the value of `celery beat -S` names Celeriac's scheduler."""
+def is_celeriac_scheduler(scheduler: str | type) -> bool:
+    """Return whether the value of `celery beat -S` or `beat_scheduler` names Celeriac's scheduler."""
     return _import_path(scheduler) == CELERIAC_SCHEDULER
 
 

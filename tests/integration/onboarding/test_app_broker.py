@@ -111,6 +111,14 @@ def test_no_broker_is_guessed_if_the_app_with_its_address_is_broken(make_shop, c
     assert "SHOP_PORT" in done.stderr
 
 
+def test_doctor_names_its_timeout_if_the_app_with_the_address_is_slow(make_shop):
+    shop = make_shop("redis://...")
+    shop.write("shop.py", "import time\ntime.sleep(600)\n")
+    done = shop.celeriac("doctor", "--import-timeout", "0.5")
+    assert "APP-037" in done.stderr
+    assert "raise --import-timeout" in done.stderr
+
+
 def test_revert_is_refused_if_the_app_is_broken(make_shop, redis_server):
     shop = make_shop(redis_server.url)
     del shop.environ["SHOP_PORT"]

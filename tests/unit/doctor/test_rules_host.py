@@ -8,14 +8,17 @@ import re
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
 from celeriac.control.fleet.processes import LOCK, STATE, ProcessState, SupervisorState
+from celeriac.doctor.readings.host import find_beat_processes
 from celeriac.doctor.readings.snapshot import SystemSnapshot
 from celeriac.doctor.rules import broker
 from celeriac.doctor.rules.plan import check_plan_changed_since_start
+from celeriac.flow.waits.waiting import TELL_TASK
 from celeriac.observe.heartbeat import HeartbeatFile, heartbeats_folder
 from celeriac.observe.vitals import LongRun, MemoryGrowth
 from celeriac.plan import Pool, Queue, Resources
@@ -56,6 +59,32 @@ def process(name, kind, state, restarts=0, pool=None):
     return ProcessState(
         name=name, kind=kind, pool=pool, state=state, pid=1, restarts=restarts, since=time.time() - 50
     )
+
+
+def test_pool_processes_and_other_apps_are_not_counted_as_beats(system, monkeypatch, tmp_path):
+    def listed(pid, parent, command):
+        return SimpleNamespace(pid=pid, ppid=lambda: parent, cmdline=command.split, cwd=lambda: tmp_path)
+
+    processes = [
+        listed(10, 1, "celery -A shop worker -B"),
+        listed(11, 10, "celery -A shop worker -B"),
+        listed(20, 1, "celery --app=billing.celery beat"),
+    ]
+    monkeypatch.setattr("psutil.process_iter", lambda: processes)
+    assert [beat.pid for beat in find_beat_processes(system(app="shop.celery:app").plan)] == [10]
+
+
+@pytest.mark.parametrize(("known", "level"), [({TELL_TASK: ""}, "advice"), ({}, "trouble")])
+def test_worker_with_other_code_is_trouble_only_if_it_discards_calls(system, monkeypatch, known, level):
+    shop = system(**ONE)
+
+    @shop.app.task(name="shop.new", shared=False)
+    def new():
+        pass
+
+    registered = {"web-1@host": known}
+    monkeypatch.setattr("celeriac.doctor.readings.servers.registered_tasks_by_worker", lambda *_: registered)
+    assert [each.level for each in shop.found("worker-outdated")] == [level]
 
 
 def test_hung_worker_is_reported(system, beating):

@@ -62,7 +62,7 @@ def test_task_in_an_inactive_broker_is_reported_with_the_move_command(system):
         "shop.add"
     )
     (finding,) = shop.found("fallback-waiting")
-    assert finding.fix == "celeriac move --from sqlite:///second.db --to sqlite:///first.db"
+    assert finding.fix.endswith(": celeriac move --from sqlite:///second.db --to sqlite:///first.db")
 
 
 def test_sender_without_the_plan_is_reported(system, redis_server):

@@ -71,5 +71,6 @@ def test_task_that_never_reaches_a_step_stalls(system, running):
 def test_long_task_is_not_stuck_while_it_reaches_checkpoints(system, running, quiet_s, levels):
     shop = system(**ONE)
     running(shop, long=(5000, quiet_s))
-    assert [found.level for found in shop.found("task-stuck")] == levels
+    # A call that may only be long gets no button that cancels it.
+    assert [(it.level, it.remedies) for it in shop.found("task-stuck")] == [(level, ()) for level in levels]
     assert shop.found("task-stalled") == []

@@ -16,6 +16,7 @@ from sqlalchemy import MetaData, create_engine
 from celeriac import outbox_table
 from celeriac.coordination import ABSENT, open_coordination
 from celeriac.doctor.readings import servers
+from celeriac.doctor.readings.host import BeatProcess
 from celeriac.doctor.rules import waiting
 from celeriac.errors import AppError
 from celeriac.flow import SharedBreaker
@@ -29,6 +30,7 @@ from support.messages import empty_spool
 from support.waiting import eventually
 
 ONE = {"queues": {"default": Queue()}, "pools": {"web": Pool(queues=("default",))}}
+STOCK_SCHEDULER = "celery.beat:PersistentScheduler"
 SCHEDULE = Schedule(task="shop.add", every=timedelta(minutes=1))
 
 
@@ -93,7 +95,7 @@ def test_suggested_command_is_quoted_for_any_task_name(system, tmp_path):
     assert line.isprintable()
     pasted = f"celeriac() {{ printf '%s|' \"$@\"; }}; {line}"
     said = subprocess.run(["bash", "-c", pasted], cwd=tmp_path, capture_output=True, text=True, check=True)
-    assert said.stdout == f"dead|replay|--task|{name}|"
+    assert said.stdout == f"dead|replay|--reason|unknown-task|--task|{name}|"
     assert not list(tmp_path.glob("PWNED"))
 
 
@@ -104,6 +106,38 @@ def test_schedules_without_a_beat_are_reported_once_any_process_runs(system):
     (found,) = shop.found("beat-none")
     assert found.level == "trouble"
     assert "no beat is leading: report is not being sent" in found.message
+
+
+def adopted_shop(system, scheduler=STOCK_SCHEDULER):
+    shop = system(**ONE, schedules={"report": SCHEDULE}, celery={"beat_scheduler": scheduler})
+    shop.read("default")
+    return shop
+
+
+@pytest.mark.parametrize("scheduler", [STOCK_SCHEDULER, "redbeat.RedBeatScheduler"])
+def test_beat_that_takes_no_part_in_the_election_is_not_checked(system, scheduler):
+    report = adopted_shop(system, scheduler).examine("beat-none")
+    assert (report.findings, report.unjudged) == ((), ())
+    assert [each.rule for each in report.disabled] == ["beat-none"]
+
+
+def test_adopted_app_is_checked_once_celeriacs_scheduler_has_sent_for_it(system):
+    shop = adopted_shop(system)
+    state = ScheduleState(text=times_from_plan_schedule(SCHEDULE).text, settled=time.time(), sent=1)
+    with closing(open_coordination(shop.plan.coordination, shop.plan.folder)) as store:
+        assert ScheduleLedger(store, shop.plan.name).write(LedgerEntry("report", state, ABSENT), state)
+    (found,) = shop.found("beat-none")
+    assert found.fix.startswith("stop any `celery beat`")
+
+
+def test_stock_beat_of_an_adopted_app_is_a_problem_only_beside_a_leader(system, monkeypatch):
+    beat = BeatProcess(pid=7, command="celery -A shop beat", scheduler=None)
+    monkeypatch.setattr("celeriac.doctor.readings.host.find_beat_processes", lambda _: [beat])
+    shop = adopted_shop(system)
+    report = shop.examine("beat-none", "beat-twice")
+    assert (report.findings, report.judged) == ((), 2)
+    lead(shop, os.getpid())
+    assert [each.at for each in shop.found("beat-twice")] == ["process 7"]
 
 
 def test_dead_beat_is_reported_and_a_leading_beat_is_not(system):

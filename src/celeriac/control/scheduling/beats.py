@@ -55,9 +55,9 @@ def explain_missing_beat(plan: Plan) -> str | None:
     if has_shared_broker_but_local_coordination(plan):
         return (
             "no beat is running on this host, and other hosts cannot read its stored schedules: start `celeriac up` "
-            "here, or set [celeriac].coordination to a server"
+            "here in place of any `celery beat`, or set [celeriac].coordination to a server"
         )
     return (
         "no beat is running, so stored schedules are not sent: start `celeriac up` or `celeriac beat`, or set "
-        "[beat] replicas = 1 and render the deployment again"
+        "[beat] replicas = 1 and render the deployment again. Stop any `celery beat` first"
     )

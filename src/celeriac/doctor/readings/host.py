@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -121,26 +122,33 @@ def _proportional_memory(process: psutil.Process) -> int:
 
 
 def find_beat_processes(plan: Plan) -> list[BeatProcess]:
-    """Return the stock `celery beat` processes on this host that run in the plan's directory."""
+    """Return the stock `celery beat` processes on this host that run the plan's app in the plan's directory."""
     folder = plan.folder.absolute().resolve()
-    found = []
+    found, parents = [], {}
     for process in psutil.process_iter():
         try:
             arguments = process.cmdline()
             if not _is_beat_command_line(arguments):
                 continue
             cwd = Path(process.cwd())
+            parents[process.pid] = process.ppid()
         except psutil.Error:
             continue  # It belongs to another user, or has exited.
-        if cwd == folder or folder in cwd.parents:
-            found.append(
-                BeatProcess(
-                    pid=process.pid,
-                    command=" ".join(_arguments_from_celery_onward(arguments)),
-                    scheduler=_scheduler_option_value(arguments),
-                )
-            )
-    return sorted(found, key=lambda process: process.pid)
+        command = _arguments_from_celery_onward(arguments)
+        if (cwd == folder or folder in cwd.parents) and not _runs_other_app(command, plan):
+            scheduler = _option_value(command, "-S", "--scheduler")
+            found.append(BeatProcess(pid=process.pid, command=" ".join(command), scheduler=scheduler))
+    # The pool processes of `celery worker -B` have the command line of their parent.
+    beats = [beat for beat in found if parents[beat.pid] not in parents]
+    return sorted(beats, key=lambda beat: beat.pid)
+
+
+def _runs_other_app(command: Sequence[str], plan: Plan) -> bool:
+    """Compare only the top-level packages, because `-A shop` and `shop.celery:app` name the same app."""
+    app = _option_value(command, "-A", "--app")
+    if app is None or plan.app is None:
+        return False
+    return re.split("[.:]", app)[0] != re.split("[.:]", plan.app)[0]
 
 
 def _arguments_from_celery_onward(arguments: Sequence[str]) -> Sequence[str]:
@@ -163,10 +171,10 @@ def _is_beat_command_line(arguments: Sequence[str]) -> bool:
     return len(words) > 1 and words[1] == "worker" and bool({"-B", "--beat"} & set(command))
 
 
-def _scheduler_option_value(arguments: Sequence[str]) -> str | None:
+def _option_value(arguments: Sequence[str], short: str, long: str) -> str | None:
     for at, argument in enumerate(arguments):
-        if argument in ("-S", "--scheduler"):
+        if argument in (short, long):
             return arguments[at + 1] if at + 1 < len(arguments) else None
-        if argument.startswith("--scheduler="):
+        if argument.startswith(f"{long}="):
             return argument.partition("=")[2]
     return None

@@ -125,7 +125,8 @@ def check_redis_persistence(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and not server.appends and server.saves == "":
         yield Finding(
             message="Redis saves nothing to disk, so pending tasks are lost when it stops",
-            fix="turn on the append-only file (appendonly), in redis.conf or in your provider's settings",
+            fix="run `CONFIG SET appendonly yes`, because a restart would lose the pending tasks; "
+            "then set appendonly in redis.conf too, or in your provider's settings",
             facts={"appendonly": "no", "save": ""},
         )
 
@@ -284,7 +285,7 @@ def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 at=disk.folder,
                 message=f"the {format_short_name_list(disk.holds)} cannot be stored here: {disk.why}",
-                fix="give this user write access, or specify another directory in the plan",
+                fix="give this user write access, or move its files to another directory and specify that in the plan",
                 facts=facts,
             )
         elif disk.free_bytes < _MIN_FREE_BYTES:

@@ -110,7 +110,7 @@ def check_unregistered_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for count in snapshot.letters.result():
         if count.reason == "unknown-task":
             name = count.task or "a task without a name"
-            replay = f"celeriac dead replay --task {shell_quote(count.task or '*')}"
+            replay = f"celeriac dead replay --reason unknown-task --task {shell_quote(count.task or '*')}"
             yield Finding(
                 at=f"queue {count.queue}",
                 title=f"Workers do not know the task {count.task}",
@@ -172,10 +172,10 @@ def check_calls_match_signatures(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"{format_count(group.letters, 'call')} failed because the arguments do not match "
             f"its signature: {refusal[0]}",
             fix="the code on this host takes them, so make sure that the workers run that code, "
-            f"then replay the calls: {replay}"
+            f"then replay all of the task's dead letters: {replay}"
             if is_fixed
             else "deploy a task that accepts both the old and the new arguments, "
-            f"then replay the calls: {replay}; or edit them as you replay them: {edit}. "
+            f"then replay all of the task's dead letters: {replay}; or edit them as you replay them: {edit}. "
             "Run `celeriac check --pending` to list the waiting calls that will fail too",
             facts={"letters": group.letters, "last": format_local_time(group.last_died_at)},
             title=f"{task.name} does not take the arguments of its calls",
@@ -212,7 +212,7 @@ def check_plan_changed_since_start(snapshot: SystemSnapshot) -> Iterator[Finding
             at=str(source),
             message=f"the plan was changed {format_elapsed_seconds(snapshot.now - written_at)} ago, "
             f"after {format_short_name_list(older)} started",
-            fix="restart them, which `celeriac up --reload` does automatically",
+            fix="restart them, which `celeriac up --reload` does automatically" if up else "restart them",
             facts={"written": format_local_time(written_at), "started before": ", ".join(older)},
         )
 

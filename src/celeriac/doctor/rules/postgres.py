@@ -83,7 +83,7 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
     if blocker.kind == "prepared":
         return (
             f'the prepared transaction "{blocker.name}"',
-            f"COMMIT PREPARED {literal}; or `ROLLBACK PREPARED`",
+            f"ask its owner whether to end it with `ROLLBACK PREPARED` or with: COMMIT PREPARED {literal};",
         )
     who = f'{blocker.pid} (application "{blocker.name}", user {blocker.user})'
     if blocker.kind == "replica":
@@ -93,7 +93,7 @@ def _describe_vacuum_blocker_and_fix(blocker: VacuumBlocker) -> tuple[str, str]:
         )
     return (
         f"backend {who}",
-        f"end its transaction, or run: SELECT pg_terminate_backend({blocker.pid}); "
+        f"let its transaction finish, or if it is abandoned, roll it back: SELECT pg_terminate_backend({blocker.pid}); "
         "to end forgotten transactions, set idle_in_transaction_session_timeout",
     )
 
@@ -228,7 +228,7 @@ def check_postgres_schema_shared(snapshot: SystemSnapshot) -> Iterator[Finding]:
     if server is not None and others:
         yield Finding(
             message=f'the schema "{server.schema}" is also used by another plan: {format_short_name_list(others)}',
-            fix="give each plan its own `?schema=` in the broker's URL; "
+            fix="give each plan its own `?schema=` in the broker's URL, once its pending tasks have run; "
             "after renaming a plan, restart its old processes",
             facts={"plans": ", ".join(others)},
         )

@@ -135,16 +135,28 @@ def _stuck_task_finding(
     can_interrupt = _executor_of(plan, worker).interrupts
     cancel = f"celeriac cancel {shell_quote(run.task_id)}"
     stop = (
-        f"stop it: {cancel}"
+        f"stop it, and its work stays undone: {cancel}"
         if can_interrupt
         else f"restart worker {worker}, whose executor cannot interrupt a task"
     )
     if can_interrupt and calls[0].position:
         stop = f"restart worker {worker}, so that the task continues from its last checkpoint, or {stop}"
     count = sum(call.run.calls for call in calls)
-    if count + companions > 1 and not where.awaits_task:
-        waiting = f"{count + companions} calls of several tasks" if companions else f"these {count} calls"
-        stop = f"check the service or lock that {waiting} are waiting for; if a call cannot continue, {stop}"
+    if where.awaits_task:
+        fix = f"{SUBTASK_FIX}; to free a slot now, {stop}"
+    else:
+        check = "check whether it is still making progress"
+        if count + companions > 1:
+            waiting = f"{count + companions} calls of several tasks" if companions else f"these {count} calls"
+            check = f"check the service or lock that {waiting} are waiting for"
+        fix = (
+            f"{check}; if a call cannot continue, {stop}; then give the call that it is waiting in a timeout"
+        )
+        if can_interrupt and calls[0].time_limit is None:
+            fix += ", and the task a time_limit"
+    remedies: tuple[Remedy, ...] = ()
+    if can_interrupt and level == "trouble":  # Otherwise the call may only be long.
+        remedies = tuple(Remedy("terminate", call.run.task_id) for call in calls[:_MAX_STOPPED])
     return Finding(
         title=f"{run.task} is stuck" if level == "trouble" else f"{run.task} is running for unusually long",
         task=run.task,
@@ -156,10 +168,7 @@ def _stuck_task_finding(
         workers=tuple(sorted({call.worker for call in calls})),
         level=level,
         message=f"task {run.task} {problem}" + (f"; it is at {where.text}" if where.text else ""),
-        fix=f"{SUBTASK_FIX}; to free a slot now, {stop}"
-        if where.awaits_task
-        else f"{stop}; then give the call that it is waiting in a timeout"
-        + (", and the task a time_limit" if can_interrupt and calls[0].time_limit is None else ""),
+        fix=fix,
         facts={
             "task": run.task,
             "running_s": round_to_ms(run.running_s),
@@ -167,10 +176,8 @@ def _stuck_task_finding(
             "calls running": count,
         },
         subject=Subject("task", run.task_id),
-        remedies=tuple(Remedy("terminate", call.run.task_id) for call in calls[:_MAX_STOPPED])
-        if can_interrupt
-        else (),
-        commands=(cancel,) if can_interrupt else (),
+        remedies=remedies,
+        commands=(cancel,) if remedies else (),
     )
 
 

@@ -2,24 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
+from celeriac.control.fleet.processes import ProcessState
 from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor.finding import (
     PATIENCE_S,
     CallQuery,
     Finding,
     Remedy,
+    RuleDisabled,
     Subject,
     format_short_name_list,
     round_to_ms,
     rule,
 )
+from celeriac.doctor.readings.host import BeatProcess
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.redaction import shell_quote
-from celeriac.schedule.scheduler import scheduler_class
-from celeriac.schedule.selection import CELERIAC_SCHEDULER, is_celeriac_scheduler
+from celeriac.schedule.selection import is_celeriac_scheduler, other_scheduler
 from celeriac.schedule.slots import DeclaredSchedule
 from celeriac.system.alive import lease_holder_may_be_alive
 from celeriac.units import format_elapsed_seconds, format_local_time
@@ -29,15 +33,18 @@ from celeriac.units import format_elapsed_seconds, format_local_time
     code="DOC-301",
     name="beat-none",
     level="trouble",
-    reads=("declared", "schedules", "coordination", "holders", "up"),
+    reads=("declared", "schedules", "coordination", "holders", "up", "beats"),
 )
 def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """The plan has schedules and running processes, but no beat is leading.
 
     No scheduled task is sent.
 
-    Apps with their own `beat_scheduler` are not checked, and Celery's built-in `celery.backend_cleanup` does not
-    count as a schedule. Until an occurrence is due, the notifier waits five minutes.
+    Only Celeriac's scheduler takes part in the election. If the app's `beat_scheduler` is Celery's or
+    django-celery-beat's, as after `celeriac adopt`, a `celery beat` on another host may be sending the schedules.
+    The rule is then not checked, unless `celeriac up` runs a beat here or Celeriac's scheduler has sent one of the
+    schedules. Other scheduler classes are never checked. Celery's built-in `celery.backend_cleanup` does not count as
+    a schedule. Until an occurrence is due, the notifier waits five minutes.
     """
     known = snapshot.schedules.result()
     paused = {schedule.name for schedule in known if schedule.state == "paused"}
@@ -53,14 +60,12 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if lease_holder_may_be_alive(leader.holder):
             return
         dead_leader_pid = leader.holder.split(":")[1]
-    if not names:
+    if not names or not snapshot.is_any_process_running() or _has_beat_just_started(snapshot):
         return
-    if (
-        not snapshot.is_any_process_running()
-        or _has_beat_just_started(snapshot)
-        or scheduler_class(snapshot.load()) != CELERIAC_SCHEDULER
-    ):
+    if _independent_beats(snapshot):
         return
+    if leader is None:
+        _require_celeriac_scheduler(snapshot, known)
     overdue = [schedule.name for schedule in known if schedule.due_slot is not None]
     message = "no beat is leading"
     if dead_leader_pid:
@@ -69,13 +74,26 @@ def check_beat_is_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
         at=f"plan {snapshot.plan.name}",
         message=f"{message}: {format_short_name_list(names)} {'is' if len(names) == 1 else 'are'} not being sent",
         patience_s=0.0 if overdue else PATIENCE_S,
-        fix="start one: celeriac beat; you can run several, and one of them leads",
+        fix="stop any `celery beat` of this app first, on every host, or each schedule would run twice; "
+        "then start a beat: celeriac beat",
         facts={
             "schedules": len(names),
             "overdue": len(overdue),
             "leader": leader.holder if leader else None,
         },
     )
+
+
+def _require_celeriac_scheduler(snapshot: SystemSnapshot, schedules: Sequence[ScheduleReport]) -> None:
+    """Raise `RuleDisabled` if the schedules may belong to a scheduler that takes no part in the election."""
+    app = snapshot.app.result()
+    if other := other_scheduler(app):
+        raise RuleDisabled(f"the app's scheduler is {other}, and Celeriac cannot see whether it is running")
+    if is_celeriac_scheduler(app.conf.beat_scheduler):
+        return
+    if _supervised_beats(snapshot) or any(schedule.sent for schedule in schedules):
+        return
+    raise RuleDisabled("the schedules are left to `celery beat`, which Celeriac can see only on this host")
 
 
 def find_overdue_schedules(snapshot: SystemSnapshot) -> list[ScheduleReport]:
@@ -86,7 +104,7 @@ def find_overdue_schedules(snapshot: SystemSnapshot) -> list[ScheduleReport]:
         for schedule in snapshot.schedules.result()
         if (schedule.due_slot or latest) < latest and schedule.task != "celery.backend_cleanup"
     ]
-    return overdue if overdue and scheduler_class(snapshot.load()) == CELERIAC_SCHEDULER else []
+    return overdue if overdue and other_scheduler(snapshot.app.result()) is None else []
 
 
 def _declared_and_stored(snapshot: SystemSnapshot) -> Iterator[DeclaredSchedule | ScheduleReport]:
@@ -95,12 +113,32 @@ def _declared_and_stored(snapshot: SystemSnapshot) -> Iterator[DeclaredSchedule 
         yield from (report for report in snapshot.schedules.result() if report.source == "stored")
 
 
+def _supervised_beats(snapshot: SystemSnapshot) -> list[ProcessState]:
+    up = snapshot.up.result()
+    return [process for process in up.processes if process.kind == "beat"] if up else []
+
+
 def _has_beat_just_started(snapshot: SystemSnapshot) -> bool:
-    up, span_s = snapshot.up.result(), snapshot.plan.beat.lease.total_seconds()
-    beats = [process for process in up.processes if process.kind == "beat"] if up else []
+    started_after = snapshot.now - snapshot.plan.beat.lease.total_seconds()
     return any(
-        process.state == "starting" or (process.since or 0.0) > snapshot.now - span_s for process in beats
+        process.state == "starting" or (process.since or 0.0) > started_after
+        for process in _supervised_beats(snapshot)
     )
+
+
+def _independent_beats(snapshot: SystemSnapshot) -> list[BeatProcess]:
+    """Return this host's beats that send without being elected, each with its scheduler."""
+    found = []
+    for beat in snapshot.beats.result():
+        scheduler = beat.scheduler
+        if scheduler is None:
+            app = snapshot.app.result()
+            if other_scheduler(app):  # It may have a lock of its own, as RedBeat does.
+                continue
+            scheduler = app.conf.beat_scheduler
+        if not is_celeriac_scheduler(scheduler):
+            found.append(replace(beat, scheduler=str(scheduler)))
+    return found
 
 
 @rule(code="DOC-302", name="beat-twice", level="trouble", reads=("beats", "coordination"))
@@ -109,15 +147,13 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Each occurrence can run twice.
 
-    Celeriac's beats elect a leader. A beat with another scheduler (`celery beat -S`, `celery worker -B`) does not
-    take part in that election. Only this host's beats are checked.
+    Celeriac's beats elect a leader. A `celery beat` or `celery worker -B` does not take part in that election if `-S`
+    or the app's `beat_scheduler` gives it another scheduler. Only this host's beats are checked.
     """
-    independent_beats = [
-        beat
-        for beat in snapshot.beats.result()
-        if beat.scheduler is not None and not is_celeriac_scheduler(beat.scheduler)
-    ]
+    independent_beats = _independent_beats(snapshot)
     leader = snapshot.coordination.result()
+    if leader is not None and not lease_holder_may_be_alive(leader.holder):
+        leader = None
     if not independent_beats or (leader is None and len(independent_beats) == 1):
         return
     others = f"the leading beat ({leader.holder.rpartition(':')[0]})" if leader else "the other beats"
@@ -125,7 +161,8 @@ def check_duplicate_beats(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield Finding(
             at=f"process {beat.pid}",
             message=f"this beat uses {beat.scheduler} and ignores {others}, so scheduled tasks are duplicated",
-            fix=f"stop process {beat.pid}, and use `celeriac beat`, or `celery beat` without `-S`",
+            fix=f"if process {beat.pid} sends the same schedules as {others}, stop it, or restart it without `-B` "
+            "if it is a worker; keep one beat running",
             facts={
                 "command": beat.command,
                 "scheduler": beat.scheduler,
@@ -203,7 +240,7 @@ def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if is_waiting:
             state, fix = (
                 "is still waiting to start",
-                f"see what it is waiting for: {why}; or remove it: {cancel}",
+                f"see what it is waiting for: {why}; if that run is no longer needed, remove it: {cancel}",
             )
         elif is_usual:
             state, fix = (
@@ -212,7 +249,10 @@ def check_skipped_schedules(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
         else:
             state = "has not finished" if run is None else "is still running"
-            fix = f"see where it is: {why}; then stop it: {cancel}; a time_limit for the task ends such runs"
+            fix = (
+                f"see where it is: {why}; if it hangs, stop it, and its work stays undone: {cancel}; "
+                "a time_limit for the task ends such runs"
+            )
         is_trouble = is_waiting or not is_usual
         yield Finding(
             at=f"schedule {schedule.name}",

@@ -111,7 +111,8 @@ def check_failures_without_dead_letter(snapshot: SystemSnapshot) -> Iterator[Fin
             calls=CallQuery(task=task, state="failed", since=int(snapshot.now) - 3600),
             subject=Subject("dead-letters", task),
             message=f"{format_count(count, 'call')} failed permanently in the last hour",
-            fix="fix the cause of the error, then send the calls again",
+            fix="fix the cause of the error; before you send a call again, check whether it did part of its work, "
+            "or has been sent again already",
         )
 
 
@@ -154,7 +155,8 @@ def check_chords_with_lost_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
             subject=Subject("workflow", group_id),
             message="some of its tasks have finished, but the result backend does not know how many it has; "
             "the backend was restored or has lost data, or the sender stopped partway",
-            fix="send the chord again, unless its body has already run; then mute this incident",
+            fix="check whether its body has run, which Celeriac cannot tell; if not, send the chord again, "
+            "which repeats its finished tasks; then mute this incident",
         )
     for chord in snapshot.lost_chords.result():
         yield Finding(
@@ -442,7 +444,8 @@ def check_fallback_broker_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]
             yield Finding(
                 at=format_url_without_secrets(url),
                 message=f"{format_waiting_count(count)} in this broker, which is not in use",
-                fix=f"celeriac move --from {shell_quote(redacted(url))} --to {shell_quote(redacted(plan.broker))}",
+                fix="check that no worker on another host still uses it, which was not checked; then run: "
+                f"celeriac move --from {shell_quote(redacted(url))} --to {shell_quote(redacted(plan.broker))}",
                 facts={"tasks": count},
                 calls=_STAGED,
             )

@@ -29,6 +29,7 @@ from celeriac.doctor.finding import (
 from celeriac.doctor.readings.backlogs import Blocker, find_blocker, longest_wait_s
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.doctor.rules.schedules import find_overdue_schedules
+from celeriac.flow.waits.waiting import TELL_TASK
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
 from celeriac.plan.tables.observing import DEFAULT_SATURATED
@@ -60,6 +61,13 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
     with suppress(ReadingUnavailable):  # Another rule reports that the app cannot be imported.
         overdue = [schedule.name for schedule in find_overdue_schedules(snapshot)]
     message = "nothing is running: no worker, no beat and no `celeriac up`"
+    fix = "celeriac up"
+    if snapshot.plan.app is not None:
+        message = "nothing was found running: no worker, no leading beat and no `celeriac up`"
+        fix = (
+            "start the workers as you usually do; or stop any `celery beat` of this app, "
+            "which would send each schedule a second time, and run: celeriac up"
+        )
     if overdue:
         message += f"; {format_short_name_list(overdue)} {'are' if overdue[1:] else 'is'} overdue"
     yield Finding(
@@ -68,7 +76,7 @@ def check_any_process_running(snapshot: SystemSnapshot) -> Iterator[Finding]:
         affected=len(overdue),
         unit="overdue schedule",
         message=message,
-        fix="celeriac up",
+        fix=fix,
         facts={"consumers": 0, "up": False, "beat leads": False},
     )
 
@@ -149,7 +157,10 @@ def _suggest_fix_for_unconsumed_queue(plan: Plan, queue: str) -> str:
         return f"start a worker for it: celery worker --queues {shell_quote(queue)}"
     if queue in plan.queues:
         return f"add {queue} to the queues of a pool, and start a worker of that pool"
-    return f"send to a queue of the plan ({', '.join(plan.queues)}), or declare this one and add it to a pool"
+    return (
+        f"if its tasks are this app's, send them to a queue of the plan ({', '.join(plan.queues)}), "
+        "or declare this queue and add it to a pool"
+    )
 
 
 @rule(code="DOC-203", name="queue-late", level="trouble", reads=("queues",))
@@ -236,7 +247,8 @@ def _with_blocker(late: Finding, blocker: Blocker) -> Finding:
         late,
         message=f"{late.message}; every slot is held, the longest by {run.task} on {blocker.worker}, "
         f"for {format_elapsed_seconds(run.running_s)}",
-        fix=f"give {run.task} its own pool, or add slots; to free a slot now, stop that call: {cancel}",
+        fix=f"give {run.task} its own pool, or add slots; "
+        f"only if that call's work can stay undone, stop it to free a slot: {cancel}",
         remedies=(Remedy("terminate", run.task_id),),
         commands=(cancel,),
     )
@@ -287,8 +299,8 @@ def check_hung_workers(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 affected=worker.busy,
                 calls=CallQuery(worker=worker.name, state="running"),
                 message=problem,
-                fix=f"inspect it with `py-spy dump --pid {worker.pid}`, then kill process {worker.pid}; "
-                "its tasks are requeued",
+                fix=f"inspect it with `py-spy dump --pid {worker.pid}`; if it does not recover, kill process "
+                f"{worker.pid}; its running tasks then start again, or are lost if acks_late is off",
                 facts={
                     "process": worker.pid,
                     "beat_age_s": round_to_ms(worker.beat_age_s),
@@ -322,7 +334,7 @@ def check_tasks_held_by_dead_workers(snapshot: SystemSnapshot) -> Iterator[Findi
             message=f"its process {consumer.pid} {fate} while holding {format_count(consumer.unacked, 'task')}",
             fix="check again in a few seconds; a live worker will requeue them"
             if alive
-            else "start any worker of the plan (`celeriac up`), which will requeue them",
+            else "start any worker of the plan, which will requeue them",
             facts={
                 "process": consumer.pid,
                 "holds": consumer.unacked,
@@ -403,13 +415,14 @@ def check_worker_memory(snapshot: SystemSnapshot) -> Iterator[Finding]:
             )
 
 
-@rule(code="DOC-209", name="worker-outdated", level="trouble", reads=("registered",))
+@rule(code="DOC-209", name="worker-outdated", level="advice", reads=("registered",))
 def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A running worker does not know a task that is routed to one of its queues.
 
-    It was started from older code, so the task waits for another worker or becomes a dead letter ("unknown-task").
+    A call of that task waits for another worker or becomes a dead letter ("unknown-task").
 
-    Workers have 1.5 s to reply. Pools with their own app are not checked.
+    This is normal during a deploy, and task-unknown reports any dead letters. It is trouble for a stock Celery worker,
+    which discards such calls. Workers have 1.5 s to reply. Pools with their own app are not checked.
     """
     plan = snapshot.plan
     registered = snapshot.registered.result()
@@ -426,11 +439,14 @@ def check_workers_know_routed_tasks(snapshot: SystemSnapshot) -> Iterator[Findin
             if name not in known and (policy_for(plan, name).queue or plan.default_queue) in pool.queues
         )
         if missing:
+            is_stock = TELL_TASK not in known
             yield Finding(
+                level="trouble" if is_stock else "advice",
+                impact="It discards the calls of that task." if is_stock else "",
                 subject=Subject("worker", worker),
                 unknown_tasks=tuple(missing),
                 message=f"it does not know {format_names(missing, _MAX_NAMED_TASKS)}, which it would receive",
-                fix="restart it, because its code differs from the code on this host",
+                fix="its code differs from the code on this host; if it has the older code, restart it with the newer",
                 facts={"lacks": len(missing), "knows": sum(not name.startswith("celery.") for name in known)},
             )
 
