@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,14 +19,17 @@ from celeriac import Batch, Policy, Retry, Unique
 from celeriac.control import cancelling
 from celeriac.control.actions.steps import step_rows
 from celeriac.control.explaining.why import explain
+from celeriac.deadletters import replay
 from celeriac.errors import CallError, CallTimeout, StepError
 from celeriac.flow.messages import decode_stored_message
 from celeriac.message import wire
 from celeriac.plan import Payloads, Security
+from celeriac.records import LetterFilter
 from celeriac.security.encryption import new_key
 from celeriac.steps import CHECKPOINT_LISTENERS, acall, call
 from celeriac.steps.children import calls
 from celeriac.testing import bench
+from faults.failing import failing
 
 pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster", "postgres"])]
 
@@ -178,7 +181,8 @@ def test_calls_work_in_loops_recursively_and_side_by_side_when_interrupted(shop,
 
 @on_one_store
 @pytest.mark.parametrize("form", ["signature", "group", "chain", "chord"])
-def test_a_dead_child_can_be_replayed_and_then_its_parent(shop, double, total, form):
+@pytest.mark.parametrize("is_parent_early", [False, True])
+def test_a_dead_child_can_be_replayed_and_then_its_parent(shop, double, total, form, is_parent_early):
     @shop.task
     def charge(number):
         return shop.fail_once("charge", Declined(card="visa")) and number
@@ -206,11 +210,123 @@ def test_a_dead_child_can_be_replayed_and_then_its_parent(shop, double, total, f
     child = shop.progress(result).steps[0].child
     assert child in explain(shop.plan, shop.app, result.id).sentence
     assert explain(shop.plan, shop.app, child).facts["caller"] == result.id
-    for task_id in (child, result.id):
-        shop.letters.replay([wire.letter_id(task_id, 0)])
+    shop.letters.replay([wire.letter_id(child, 0)])
+    held = shop.fetch() if is_parent_early else None
+    shop.drain()
+    shop.letters.replay([wire.letter_id(result.id, 0)])
+    shop.drain()
+    if held:
+        assert explain(shop.plan, shop.app, result.id).state == "blocked"
+        shop.deliver(held)
         shop.drain()
     assert result.get(timeout=0) == expected
     assert shop.ran.count("charge") == 2
+
+
+def waiting_letters(shop):
+    shop.letters.record_queued_letters()
+    return shop.letters.matching(LetterFilter(states=("waiting",)))
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 2, 0)])
+def test_three_generations_can_be_replayed_in_any_order(shop, order, monkeypatch):
+    monkeypatch.setattr(replay, "_BATCH_SIZE", 1)
+    publish = replay.DeadLetterReplayer._publish_claimed_letters
+
+    def publish_and_run_parents(*args):
+        errors = publish(*args)
+        while message := shop.fetch():
+            if message.headers["task"] == "leaf":
+                held.append(message)
+            else:
+                shop.deliver(message)
+        return errors
+
+    @shop.task
+    def leaf():
+        return shop.fail_once("leaf")
+
+    @shop.task
+    def middle():
+        return call("leaf", leaf.s())
+
+    @shop.task
+    def top():
+        return call("middle", middle.s())
+
+    result, held = top.delay(), []
+    shop.drain()
+    letters = waiting_letters(shop)
+    monkeypatch.setattr(replay.DeadLetterReplayer, "_publish_claimed_letters", publish_and_run_parents)
+    assert len(shop.letters.replay([letters[index] for index in order]).done) == 3
+    shop.deliver(*held)
+    shop.drain()
+    assert (result.get(timeout=0), waiting_letters(shop)) == ("leaf", [])
+
+
+@on_one_store
+def test_a_parent_does_not_wait_for_the_body_of_a_chord_that_still_has_a_dead_member(shop, total):
+    @shop.task
+    def part(number):
+        return shop.fail_once(number)
+
+    @shop.task
+    def order():
+        return call("parts", chord([part.s(1), part.s(2)], total.s()))
+
+    result = order.delay()
+    shop.drain()
+    first, second, parent = waiting_letters(shop)
+    shop.letters.replay([first, parent])
+    shop.drain()
+    assert waiting_letters(shop) == [second, wire.letter_id(result.id, 1)]
+    assert str(shop.app.AsyncResult(result.id).result) == "2"
+    shop.letters.replay(waiting_letters(shop))
+    shop.drain()
+    assert result.get(timeout=0) == 3
+
+
+@on_one_store
+@pytest.mark.parametrize("is_sent", [True, False])
+def test_a_parent_fails_again_if_the_replay_of_its_child_does(shop, is_sent):
+    @shop.task
+    def child():
+        raise OSError(f"run {len(shop.ran) + 1}", shop.note("child"))
+
+    @shop.task
+    def parent():
+        call("child", child.s())
+
+    result = parent.delay()
+    shop.drain()
+    letters = waiting_letters(shop)
+    refusal = failing(replay.DeadLetterReplayer, "_build_replay_message", ValueError("too large"))
+    with nullcontext() if is_sent else refusal:
+        assert bool(shop.letters.replay(letters[:1]).done) is is_sent
+    shop.letters.replay(letters[1:])
+    shop.drain()
+    assert wire.letter_id(result.id, 1) in waiting_letters(shop)
+    assert result.result.args[0] == ("run 2" if is_sent else "run 1")
+
+
+@on_one_store
+def test_a_parent_waits_for_a_child_that_is_replayed_just_before_its_failure_is_read(shop, monkeypatch):
+    read_outcome = calls._CallStep._read_outcome
+
+    def replay_and_read(*args):
+        shop.letters.replay(waiting_letters(shop))
+        return read_outcome(*args)
+
+    child = shop.task(lambda: shop.fail_once("child"))
+
+    @shop.task
+    def parent():
+        return call("child", child.s())
+
+    monkeypatch.setattr(calls._CallStep, "_read_outcome", replay_and_read)
+    result = parent.delay()
+    shop.drain()
+    assert result.get(timeout=0) == "child"
 
 
 @on_one_store

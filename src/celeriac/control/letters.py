@@ -28,6 +28,7 @@ from celeriac.deadletters import (
     load_letter_call,
 )
 from celeriac.deadletters.call import decode_message, load_message
+from celeriac.deadletters.children import children_first
 from celeriac.deadletters.chord_retention import may_be_in_chord, release_chords
 from celeriac.deadletters.ordering import continue_key, find_holds
 from celeriac.errors import BrokerError, CeleriacError, LetterError, PayloadError
@@ -307,6 +308,10 @@ class DeadLetterService:
         )
         return f"{name} does not take these arguments: {reason}" if reason else None
 
+    def order_for_replay(self, ids: Sequence[str]) -> list[str]:
+        """Put the children of a `call` before their parents, which then wait for them."""
+        return children_first(self._records, ids)
+
     def replay(
         self,
         ids: Sequence[str],
@@ -344,6 +349,7 @@ class DeadLetterService:
                 on_progress=on_progress,
             )
             return LetterOperationResult(done=sent.done, failed=edited.failed + sent.failed)
+        ids = self.order_for_replay(ids)
         replayer = DeadLetterReplayer(self._app, self._records, self._clock)
         try:
             if dry_run:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -16,7 +17,7 @@ from kombu.serialization import loads as kombu_loads
 from kombu.serialization import prepare_accept_content
 from kombu.utils import json as kombu_json
 
-from celeriac.errors import SecurityError
+from celeriac.errors import PayloadError, SecurityError
 from celeriac.message import TaskMessage
 from celeriac.message.validation import MalformedTask, validate_task
 from celeriac.payloads.calls import load_call_briefly, require_declared_tasks
@@ -51,7 +52,7 @@ class StoredCall(msgspec.Struct, frozen=True, kw_only=True):
     """A task call whose arguments are in the payload store, and have not been loaded.
 
     Attributes:
-        embed: The chain and the chord, with the names and options of their tasks, but maybe without their arguments.
+        embed: The errbacks, the chain and the chord. The tasks of the last two may lack their arguments.
     """
 
     task: str
@@ -80,7 +81,18 @@ def decode_call(letter: Letter, app: Celery) -> DecodedCall | StoredCall:
     call = decode_message(message, app)
     if message.payload_reference is None:
         return call
-    return StoredCall(task=call.task, embed={name: call.embed.get(name) for name in ("chain", "chord")})
+    embed = {name: call.embed.get(name) for name in ("errbacks", "chain", "chord")}
+    return StoredCall(task=call.task, embed=embed)
+
+
+def read_canvas(letter: Letter, app: Celery) -> Mapping[str, Any]:
+    """Return a letter's errbacks, chain and chord, whatever its serializer. An unreadable letter has none."""
+    with suppress(UnreadableTaskCall):
+        return decode_call(letter, app).embed
+    with suppress(PayloadError):
+        if (typed := load_typed_body(letter, app)) is not None:
+            return typed.body[2] or {}
+    return {}
 
 
 def load_letter_call(letter: Letter, app: Celery) -> DecodedCall:

@@ -21,6 +21,7 @@ from kombu.exceptions import EncodeError
 
 from celeriac import events
 from celeriac.deadletters.call import JSON, UnreadableTaskCall, decode_call, load_typed_body
+from celeriac.deadletters.children import fail_child_again, reopen_child
 from celeriac.deadletters.gaps import fill_in_missing_chord_results
 from celeriac.deadletters.later_runs import LaterRuns, find_later_runs
 from celeriac.errors import LetterError, PayloadError, QueueFull, SecurityError
@@ -194,6 +195,7 @@ class DeadLetterReplayer:
                     context, message = owner
                     reopen_stream(context, message, starts_over=from_step == START)
                     get_flow_control(self._app).forget_failure(message)
+                    reopen_child(self._app, found[letter_id])
         return claimed
 
     def _stream_owner(self, letter: Letter | None, claim: _Claim) -> tuple[FlowContext, TaskMessage] | None:
@@ -386,8 +388,10 @@ class DeadLetterReplayer:
         return {}
 
     def _release_claim_of_unsent_letter(self, letter_id: str, claim: _Claim, reason: str) -> LetterError:
-        if owner := self._stream_owner(self._records.get(letter_id), claim):
+        letter = self._records.get(letter_id)
+        if letter and (owner := self._stream_owner(letter, claim)):
             end_stream(*owner, None, "failed")
+            fail_child_again(self._app, letter)
         self._records.release_claim(letter_id, claim.token)
         return _not_sent_error(letter_id, reason)
 

@@ -243,7 +243,7 @@ def _act_on_workflow(verb: str, context: ConsoleContext, request: PageRequest) -
     if name is None:
         raise not_found_error(f'A workflow that includes the task "{member_id}"', "Workflows page")
     job = (
-        partial(replay_workflow, plan, context.app(), history, context.letters, member_id)
+        partial(replay_workflow, plan, history, context.letters, member_id)
         if verb == "replay"
         else partial(cancel_workflow, plan, context.app(), history, member_id)
     )

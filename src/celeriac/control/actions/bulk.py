@@ -50,7 +50,7 @@ def make_letter_replay_or_discard_job(
 
     def replay_or_discard_in_batches(progress: OperationProgress) -> None:
         with nullcontext() if dry_run else audit_operation(plan, progress):
-            for batch in _batches_until_stopped(letters.matching(wanted), progress):
+            for batch in _batches_until_stopped(letters.order_for_replay(letters.matching(wanted)), progress):
                 if verb == "replay":
                     _add_outcome_to_progress(
                         letters.replay(batch, queue=queue, dry_run=dry_run, change=change), progress
@@ -74,7 +74,7 @@ def make_task_replay_or_discard_job(
                 for start in range(0, len(task_ids), _BATCH)
                 for letter_id in letters.waiting_letter_ids_of_tasks(task_ids[start : start + _BATCH])
             ]
-            for batch in _batches_until_stopped(ids, progress):
+            for batch in _batches_until_stopped(letters.order_for_replay(ids), progress):
                 _add_outcome_to_progress(
                     letters.replay(batch) if verb == "replay" else letters.discard(batch), progress
                 )

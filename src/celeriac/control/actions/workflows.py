@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from celery import Celery, states
+from celery import Celery
 
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.actions import bulk
@@ -27,8 +27,6 @@ from celeriac.plan import Plan
 from celeriac.records import FINAL, RunRecord
 from celeriac.steps.journals.administration import awaited_children
 
-#: How long a replay waits for the children of a dead parent.
-_CHILDREN_TIMEOUT_S = 900.0
 #: About how long the history takes to show what a worker has done.
 _HISTORY_LAG_S = 1.0
 _CUT = "The workflow may have more tasks than were read. Repeat the action."
@@ -36,51 +34,20 @@ _CUT = "The workflow may have more tasks than were read. Repeat the action."
 
 def replay_workflow(
     plan: Plan,
-    app: Celery,
     history: History,
     letters: DeadLetterService,
     member_id: str,
     progress: OperationProgress,
 ) -> None:
-    """Replay a workflow's dead tasks. A parent follows once its children have succeeded."""
+    """Replay a workflow's dead tasks."""
     with bulk.audit_operation(plan, progress):
         members = find_members(history, member_id)
-        flow = get_flow_control(app)
         if members.is_cut:
             progress.record_failure(_CUT)
         ids = [record.run.task_id for record in members.runs if record.outcome.state == "dead"]
         # The body of a chord that has lost its tasks is a dead letter without a run.
         ids += _unrecorded(members.runs)
-        left = [task_id for task_id in ids if letters.waiting_letter_ids_of_tasks([task_id])]
-        dead = set(left)
-        children_of = {
-            parent: children
-            for parent, children in awaited_children(flow, left).items()
-            if not dead.isdisjoint(children)
-        }
-        deadline = time.monotonic() + _CHILDREN_TIMEOUT_S
-        progress.set_total(0)
-        while left:
-            waiting = set()
-            for task_id in left:
-                child_states = flow.dependencies.read_recorded_states(children_of.get(task_id, ()))
-                if states.FAILURE in child_states:
-                    waiting.add(task_id)
-            ready = [task_id for task_id in left if task_id not in waiting]
-            left = [task_id for task_id in left if task_id in waiting]
-            replay = bulk.make_task_replay_or_discard_job(plan, letters, "replay", bulk.selection(ready))
-            replay(progress)
-            if not left or time.monotonic() > deadline:
-                break
-            children = [child for parent in left for child in children_of[parent] if child not in left]
-            if letters.waiting_letter_ids_of_tasks(children):
-                break
-            progress.raise_if_stop_requested()
-            time.sleep(_HISTORY_LAG_S)
-        for parent in left:
-            progress.record_failure(
-                f"Task {parent} is still dead, because its children have not succeeded. Replay the workflow again."
-            )
+        bulk.make_task_replay_or_discard_job(plan, letters, "replay", bulk.selection(ids))(progress)
 
 
 def cancel_workflow(

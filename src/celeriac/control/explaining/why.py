@@ -592,7 +592,7 @@ def _describe_call(explanation: Explanation, progress: Checkpoints) -> Explanati
     if step is None or progress.is_cancelling:
         return None
     if explanation.verdict == "dead":
-        said = f"It stopped at its child {step.child}. If that is a dead letter too, replay it first."
+        said = f"It stopped at its child {step.child}. If that is a dead letter too, replay them together."
         return replace(explanation, sentence=f"{explanation.sentence} {said}")
     if pending is None or pending.reason != "dependency":
         return None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import cache, partial
 
 from celery import states
 from celery.exceptions import SoftTimeLimitExceeded
@@ -42,6 +43,10 @@ _EVENT_TTL = timedelta(days=1)
 OUTCOME_TTL = timedelta(days=30)
 #: In place of a state: the report that a task with `after=` needs a child's outcome, and not only its parent.
 AWAITED = "AWAITED"
+#: In place of a state: the report that a replay has outdated a child's failure in the result backend.
+_REOPENED = "REOPENED"
+#: The value of that report for a step after a chord, which runs only if the chord's other members succeed too.
+_AFTER_CHORD = b"after chord"
 #: The recorded success of a task that stores no result. Any state that it has in the result backend is older.
 _UNSTORED_SUCCESS = "SUCCESS unstored"
 _SHORTEST_UNAWAITED_TTL = timedelta(hours=1)
@@ -130,7 +135,7 @@ class TaskDependencyTracker:
         documents = self._context.store.load_documents(keys)
         changes = {}
         for task_id, key, found in zip(task_ids, keys, documents, strict=True):
-            state = self.read_result_state_or_pending(task_id)
+            state = self._unless_outdated(task_id, self.read_result_state_or_pending(task_id))
             if found is not None and found.value.decode() == _UNSTORED_SUCCESS:
                 value = found.value
             elif state in states.READY_STATES:
@@ -176,6 +181,27 @@ class TaskDependencyTracker:
         recorded = zip(task_ids, self.read_recorded_states(task_ids), strict=True)
         failed = [task_id for task_id, state in recorded if state in states.PROPAGATE_STATES]
         self.overwrite_documents(list(map(task_outcome_document_key, failed)), b"")
+
+    def reopen_children(self, task_ids: Sequence[str], *, are_after_chord: bool = False) -> None:
+        """Make a parent wait again for children that have failed, and that a replay is about to run.
+
+        The result backend keeps their failures until they have ended again, so those are marked as outdated first.
+        """
+        keys = [child_report_key(self._context, task_id, _REOPENED) for task_id in task_ids]
+        self.overwrite_documents(keys, _AFTER_CHORD if are_after_chord else b"")
+        self.forget_failures(task_ids)
+
+    def _read_reopening(self, task_id: str) -> bytes | None:
+        if not wire.may_be_child_id(task_id):
+            return None
+        found = self._context.store.load_document(child_report_key(self._context, task_id, _REOPENED))
+        return found.value if found else None
+
+    def _unless_outdated(self, task_id: str, state: str | None) -> str:
+        """Return a state from the result backend, or PENDING if it may be that of a child before its replay."""
+        if state in states.PROPAGATE_STATES and self._read_reopening(task_id) is not None:
+            return str(states.PENDING)
+        return state or states.PENDING
 
     def record_outcomes_and_release_dependents(
         self, outcomes: Mapping[str, str | None]
@@ -240,15 +266,29 @@ class TaskDependencyTracker:
             )
 
     def find_unfinished_child(self, children: wire.Children) -> wire.Children | None:
-        """Advance to the first child that has not ended. Return None if all have."""
+        """Advance to the first child that has not ended, and can still run. Return None if there is none."""
+        has_failure = cache(partial(self._has_unsuccessful_child, children))
         while task_ids := children.ids(_CHUNK):
             for task_id, recorded in zip(task_ids, self.read_recorded_states(task_ids), strict=True):
-                if not recorded:
-                    if (state := self.read_result_state_or_pending(task_id)) not in states.READY_STATES:
+                if not recorded and not self._adopt_final_result_state(task_id):
+                    # If only some dead members of a chord were replayed, its body will not run.
+                    is_after_chord = self._read_reopening(task_id) == _AFTER_CHORD
+                    if not (is_after_chord and has_failure()):
                         return children
-                    self._store_final_task_state(task_id, state)
                 children = children._replace(position=children.position + 1)
         return None
+
+    def _adopt_final_result_state(self, task_id: str) -> bool:
+        """Record a child's state in the result backend as its end if it is final, and return whether it is."""
+        state = self._unless_outdated(task_id, self.read_result_state_or_pending(task_id))
+        if state not in states.READY_STATES:
+            return False
+        self._store_final_task_state(task_id, state)
+        return True
+
+    def _has_unsuccessful_child(self, children: wire.Children) -> bool:
+        ends = self.read_recorded_states(children._replace(position=0).ids())
+        return any(state in states.PROPAGATE_STATES for state in ends)
 
     def record_event(self, event: str) -> str:
         """Remember that an event has happened, and return the name of its queue."""
@@ -421,7 +461,7 @@ class TaskDependencyTracker:
         found = self._context.store.load_document(task_outcome_document_key(task_id))
         if found is not None and found.value:
             return found.value.decode()
-        state = self._context.read_result_state(task_id)
+        state = self._unless_outdated(task_id, self._context.read_result_state(task_id))
         return state if state in states.READY_STATES else None
 
     def read_result_state_or_pending(self, task_id: str) -> str:

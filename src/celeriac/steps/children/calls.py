@@ -150,9 +150,12 @@ class _CallStep:
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
         if self._waits:
-            await self._wait(entry, replace(entry.call, failed_in=None, has_timed_out=False))
             read = partial(self._read_outcome, entry, entry.call, layout)
-            value, error = await steps.request(self._mode, read)
+            outcome = None
+            while outcome is None:
+                await self._wait(entry, replace(entry.call, failed_in=None, has_timed_out=False))
+                outcome = await steps.request(self._mode, read)
+            value, error = outcome
             if error is not None:
                 raise error
         else:
@@ -397,10 +400,16 @@ class _CallStep:
                 )
             raise
 
-    def _read_outcome(self, entry: Entry, stored: Call, layout: Layout) -> tuple[Any, BaseException | None]:
+    def _read_outcome(
+        self, entry: Entry, stored: Call, layout: Layout
+    ) -> tuple[Any, BaseException | None] | None:
+        """Return the call's value or its error, or None if a child has been replayed since the wait ended."""
         ids, reports = stored.children.ids(), self._reports()
-        ends = zip(ids, self._flow.dependencies.read_recorded_states(ids), strict=True)
-        if unsuccessful := {task_id: state for task_id, state in ends if state != states.SUCCESS}:
+        ends = dict(zip(ids, self._flow.dependencies.read_recorded_states(ids), strict=True))
+        unsuccessful = {
+            task_id: state for task_id, state in ends.items() if state not in ("", states.SUCCESS)
+        }
+        if unsuccessful:
             child, error = reports.read_failure(unsuccessful)
             failed = replace(
                 stored,
@@ -413,9 +422,11 @@ class _CallStep:
             with suppress(AttributeError):  # It is frozen.
                 error.add_note(
                     f'It comes from the task {child}, a child of the step "{self._name}". If that is a dead letter, '
-                    "replay it, and replay this task once it has succeeded."
+                    "replay it together with this task."
                 )
             return None, error
+        if not all(ends.values()):
+            return None
         wanted = [ids[position] for position in positions_in(layout)]
         values, self._has_read_reports = iter(reports.read_values(wanted)), True
         return map_layout(layout, lambda _: next(values)), None
