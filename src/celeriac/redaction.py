@@ -53,6 +53,9 @@ _CONTROLS = re.compile(
 _URL_DELIMITERS = re.compile(r"[;/?#\[\]]")
 _INVALID_PORT = "Port could not be cast to integer value as "
 _MAX_DEPTH = 20
+#: The start of an exception's `repr`, in which a line break is written as an escape.
+_EXCEPTION_REPR = re.compile(r"""[\w.]+\(['"]""")
+_ESCAPE = re.compile(r"(?P<line_break>(?:\\r)?\\n)|\\.")
 
 #: Each spelling of each known secret with its replacement, longest first.
 _replacements: tuple[tuple[str, str], ...] = ()
@@ -70,6 +73,15 @@ def sanitize(text: str) -> str:
 def sanitize_line(text: object) -> str:
     """Like `sanitize`, but also escape newlines, so that the text cannot forge a log line."""
     return sanitize(str(text)).replace("\n", r"\n")
+
+
+def error_line(error: str) -> str:
+    """Like `sanitize_line` for an exception's text or `repr`, but join its lines with spaces, as in a sentence."""
+    text = redacted(error)
+    if _EXCEPTION_REPR.match(text):
+        text = _ESCAPE.sub(lambda escape: "\n" if escape["line_break"] else escape[0], text)
+    lines = (line.strip() for line in text.split("\n"))
+    return escape_control_characters(" ".join(filter(None, lines)))
 
 
 def redacted_values(value: Any, depth: int = _MAX_DEPTH) -> Any:

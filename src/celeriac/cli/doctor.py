@@ -234,6 +234,7 @@ def _print_incident(incident: Incident) -> None:
     if mute := incident.mute:
         echo(f"  muted by {mute.who} until {format_local_time(mute.until)}: {mute.reason}")
         return
+    show("affects:", *((fact,) for fact in (card.queue, card.key) if fact))
     show("impact:", card.impact)
     show("fix:", card.fix, card.more)
     show("evidence:", *card.evidence)

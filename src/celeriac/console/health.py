@@ -16,10 +16,12 @@ class HealthMonitor:
 
     Attributes:
         latest: The report to show, with its age, until a newer one is ready.
+        outages: The latest report on the stores alone.
     """
 
     def __init__(self) -> None:
         self.latest: DoctorReport | None = None
+        self.outages: DoctorReport | None = None
         self._refresh: Callable[[], object] = lambda: None
         self._loop = BackgroundLoop(
             "health", self._renew, UNWATCHED_INTERVAL_S, first_delay_s=UNWATCHED_INTERVAL_S

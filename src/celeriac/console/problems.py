@@ -14,9 +14,12 @@ from celeriac.console.context import ConsoleContext
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.acting import Actor
 from celeriac.control.actions.skipping import AwaitedCall
+from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
 from celeriac.doctor.explaining.cards import Card, card_of, counted_finding
 from celeriac.doctor.finding import CallQuery
+from celeriac.plan import Plan, pool_with_profile_defaults
+from celeriac.plan.executors import executor_named
 from celeriac.records import FailureSummary
 from celeriac.records.mutes import Mute
 from celeriac.redaction import sanitize
@@ -25,6 +28,8 @@ from celeriac.units import format_count
 #: The number of cards on the overview.
 MAX_CARDS = 12
 _DOCTOR_TIMEOUT_S = 0.5
+#: The kinds of finding that are about the calls that are waiting for a queue's workers.
+_BACKLOGS = ("wait", "slots", "capacity", "queue-late", "queue-stalled", "queue-flooded")
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
     "terminate": (
@@ -52,13 +57,17 @@ _ACTIONS = {
 
 
 class Button(msgspec.Struct, frozen=True, kw_only=True):
-    """An action route to post `fields` to, after the user has confirmed `question`."""
+    """An action route to post `fields` to, after the user has confirmed `question`.
+
+    `numbers` has the names and the labels of further fields, into which the user types a number.
+    """
 
     label: str
     question: str
     permission: str
     path: str
     fields: dict[str, str] = {}
+    numbers: dict[str, str] = {}
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,9 +161,15 @@ def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Pr
     has_letters = finding.task and finding.signal in ("failures", "crashes")
     letters = Subject("dead-letters", finding.task or "") if has_letters else finding.subject
     buttons = (*buttons_for(context, *finding.remedies), *replay_buttons(context, letters))
+    # Adding slots replaces no command.
+    has_buttons = any(actor.allows(each.permission) for each in buttons if each.permission != "scale")
+    card = card_of(incident, with_commands=not has_buttons)
+    if backlog := _current_backlog(context, incident):
+        card = replace(card, count=format_count(sum(backlog.values()), "ready call"))
+        calls = CallQuery(queue=max(backlog, key=backlog.__getitem__), state="ready")
     return Problem(
         title=finding.title or finding.at,
-        card=card_of(incident, with_commands=not any(actor.allows(each.permission) for each in buttons)),
+        card=card,
         at="" if finding.subject else finding.at,
         since=finding.since,
         message=finding.message,
@@ -171,11 +186,28 @@ def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Pr
     )
 
 
+def _current_backlog(context: ConsoleContext, incident: Incident) -> dict[str, int]:
+    """Return the number of ready calls in each queue of an incident that is about their backlog.
+
+    The history knows only the calls that a worker has received, and the checks are older than the counts.
+    """
+    cause = incident.cause
+    if cause.kind not in (*_BACKLOGS, "surge") or cause.is_tenant:
+        return {}
+    queues = reads.read_queue_reports(context).value or ()
+    backlog = {it.name: max(it.ready, it.runnable) for it in queues if it.name in cause.queues}
+    is_delaying = any(each.kind in _BACKLOGS for each in (cause, *incident.related))
+    least = 0 if is_delaying else cause.affected
+    return backlog if sum(backlog.values()) > least else {}
+
+
 def _links_of_fix(finding: Finding) -> dict[str, str]:
     links = {}
     for remedy in finding.remedies:
         if remedy.action == "skip":
             links["Show the call"] = f"/tasks/{quote_path_segment(remedy.target)}"
+        elif remedy.action == "add-slots":
+            links["Show the workers"] = "/workers"
     if finding.rule == "tasks-blocked":
         links["Show the limits"] = "/limits"
     return links
@@ -213,9 +245,36 @@ def buttons_for(context: ConsoleContext, *remedies: Remedy) -> tuple[Button, ...
     for remedy in remedies:
         if remedy.action == "skip":
             buttons += awaited_call_buttons(reads.read_awaited_call(context, remedy.target).value)
+        elif remedy.action == "add-slots":
+            buttons += (it for it in _slot_buttons(context, remedy.target) if it not in buttons)
         elif button := _button_for(context, remedy):
             buttons.append(button)
     return tuple(buttons)
+
+
+def _slot_buttons(context: ConsoleContext, queue: str) -> list[Button]:
+    """Return a button for each pool that can be resized, and has a worker that consumes from a queue."""
+    workers = reads.read_worker_consumers(context).value or ()
+    pools = sorted({pool_of_worker(worker.name) for worker in workers if queue in worker.queues})
+    return [
+        Button(
+            label=f"Add slots to {pool}",
+            question=f"This changes each running worker of {pool} until it restarts. "
+            "New workers start with the plan's concurrency.",
+            permission="scale",
+            path=f"/pools/{quote_path_segment(pool)}/grow",
+            numbers={"slots": "Slots per worker"},
+        )
+        for pool in pools
+        if _can_resize(context.plan, pool)
+    ]
+
+
+def _can_resize(plan: Plan, name: str) -> bool:
+    pool = plan.pools.get(name)
+    if pool is None or pool.autoscale:
+        return False
+    return executor_named(pool_with_profile_defaults(pool).executor).can_resize
 
 
 def awaited_call_buttons(call: AwaitedCall | None) -> tuple[Button, ...]:

@@ -23,6 +23,7 @@ from celeriac.control.policies.breakers import BreakerReport
 from celeriac.control.policies.breakers import list_breaker_reports as read_breakers
 from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor import DoctorReport, run_rules
+from celeriac.doctor.examination import find_outages
 from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
 from celeriac.pending import PendingCounts, PendingTask
 from celeriac.plan import check
@@ -34,6 +35,8 @@ _SPARKLINE_HOURS = 12
 #: Pages refresh every two seconds, so one page repeats a read about as often as any number of pages do. An action
 #: discards the cached results at once.
 _TTL_S = 3.5
+#: The stores are probed for each refresh. A probe that takes longer is shown by a later one.
+_OUTAGE_TTL_S, _OUTAGE_TIMEOUT_S = 1.5, 1.0
 
 
 class Faults(msgspec.Struct, frozen=True, kw_only=True):
@@ -214,8 +217,22 @@ def read_active_pauses(context: ConsoleContext) -> ReadResult[dict[str, Pause]]:
     return context.cached_read("pauses", read_pauses, ttl_s=_TTL_S)
 
 
+def read_outages(context: ConsoleContext, timeout_s: float = _OUTAGE_TIMEOUT_S) -> DoctorReport | None:
+    """Return the latest report on which stores are unreachable, or None if the first one is not ready."""
+
+    def probe_stores() -> None:
+        context.health.outages = find_outages(context.plan, context.app)
+
+    context.cached_read("outages", probe_stores, timeout_s=timeout_s, ttl_s=_OUTAGE_TTL_S)
+    return context.health.outages
+
+
 def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[DoctorReport]:
-    """Return the findings of `celeriac doctor`. If they are not ready in time, an error accompanies the last ones."""
+    """Return the findings of `celeriac doctor`. If they are not ready in time, an error accompanies the last ones.
+
+    The outages are current, even if the other findings are not.
+    """
+    outages = read_outages(context, min(timeout_s, _OUTAGE_TIMEOUT_S))
 
     def run_doctor_rules() -> DoctorReport:
         report = context.health.latest = run_rules(
@@ -225,11 +242,15 @@ def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[
 
     read = partial(
         context.cached_read,
-        "doctor",
+        # The checks run again as soon as an outage begins or ends.
+        ("doctor", outages.outage_keys if outages else frozenset()),
         run_doctor_rules,
         ttl_s=WATCHED_INTERVAL_S,
         stale_s=2 * WATCHED_INTERVAL_S,
     )
     context.health.watch(partial(read, timeout_s=0.0))
     report, error = read(timeout_s=timeout_s)
-    return ReadResult(report or context.health.latest, error)
+    report = report or context.health.latest
+    if report is None:
+        return ReadResult(outages if outages and outages.findings else None, error)
+    return ReadResult(report.with_outages_of(outages) if outages else report, error)

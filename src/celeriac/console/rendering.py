@@ -19,7 +19,7 @@ from celeriac.console.values import format_value
 from celeriac.history.runs import label_masked_values
 from celeriac.pending.states import state_word
 from celeriac.records import FailureSummary, Letter
-from celeriac.redaction import escape_json_control_characters, sanitize, sanitize_line
+from celeriac.redaction import error_line, escape_json_control_characters, sanitize, sanitize_line
 from celeriac.units import format_count, format_elapsed_seconds, format_latency, format_local_time, truncate
 
 STATIC = Path(__file__).parent / "static"
@@ -60,6 +60,7 @@ def jinja_environment() -> Environment:
         spark=render_sparkline_svg,
         plural=format_count,
         size=format_size,
+        error_line=error_line,
         error_title=format_failure_title,
         value=format_value,
         labelled=label_masked_values,

@@ -20,6 +20,9 @@ from celeriac.message.user_data import Public
 from celeriac.plan import Plan
 from celeriac.plan.report import closest_match
 
+#: These find an unreachable store. They are quick, so the console repeats them far more often than the others.
+OUTAGE_RULES = ("broker-away", "results-away", "coordination-away", "records-away", "store-away")
+
 
 class SkippedRule(msgspec.Struct, frozen=True, kw_only=True):
     """A rule that was skipped because its data was unavailable. `look` names that data, and `why` is the error."""
@@ -53,6 +56,21 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     def is_healthy(self) -> bool:
         """Whether every finding of the level "trouble" belongs to a muted incident."""
         return not any(incident.needs_attention for incident in self.incidents)
+
+    @property
+    def outage_keys(self) -> frozenset[str]:
+        """The keys of the findings of `OUTAGE_RULES`."""
+        return frozenset(each.key for each in self.findings if each.rule in OUTAGE_RULES)
+
+    def with_outages_of(self, newer: DoctorReport) -> DoctorReport:
+        """Return this report with the outages of a newer one, which has evaluated only `OUTAGE_RULES`."""
+        if newer.outage_keys == self.outage_keys:
+            return self
+        findings = [each for each in self.findings if each.rule not in OUTAGE_RULES]
+        incidents = [each for each in self.incidents if each.cause.rule not in OUTAGE_RULES]
+        return msgspec.structs.replace(
+            self, findings=(*newer.findings, *findings), incidents=(*newer.incidents, *incidents)
+        )
 
 
 def run_rules(
@@ -107,6 +125,11 @@ def run_rules(
     )
     snapshot.discard()
     return report
+
+
+def find_outages(plan: Plan, load: Callable[[], Celery]) -> DoctorReport:
+    """Evaluate only `OUTAGE_RULES`."""
+    return run_rules(plan, load, rules=select_rules(OUTAGE_RULES))
 
 
 def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:

@@ -42,6 +42,7 @@ RemedyAction = Literal[
     "skip",  # the id of the call that an ordered key is waiting for
     "pause",  # a task name, "key:KEY" or "queue:QUEUE"
     "resume",  # the same
+    "add-slots",  # a queue, to whose pools they are added
     "reset-breaker",
     "resume-schedule",
     "recycle-worker",  # replaces the pool processes of a worker
@@ -118,6 +119,8 @@ class Finding(Quoting, frozen=True, kw_only=True):
         commands: The commands, each after a colon in `fix`, that the console replaces with its buttons.
         task, queues, workers, pools: What it concerns. By default they follow from the subject and the plan.
         unknown_tasks: The tasks that its workers would receive, but do not know.
+        limit_key, other_keys: The key of a policy that it concerns, and how many more keys are in the same state.
+            The key is task data.
         is_tenant: Whether it concerns the calls of one tenant, and not a whole task.
         affected, unit: How much it affects, if that is known, and what that number counts.
         calls: The search that lists the affected calls. By default, those of its task, worker or queue.
@@ -146,6 +149,8 @@ class Finding(Quoting, frozen=True, kw_only=True):
     workers: Public[tuple[str, ...]] = ()
     pools: Public[tuple[str, ...]] = ()
     unknown_tasks: Public[tuple[str, ...]] = ()
+    limit_key: str = ""
+    other_keys: int = 0
     is_tenant: bool = False
     affected: int = 0
     unit: Public[str] = "call"

@@ -184,6 +184,11 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
         return tuple(shown)
 
     @property
+    def is_outage(self) -> bool:
+        """Whether a store is unreachable, or refuses work."""
+        return self.cause.rule in (*_OUTAGES, "records-away")
+
+    @property
     def needs_attention(self) -> bool:
         """Whether it is trouble, and not muted."""
         return self.level == "trouble" and self.mute is None
@@ -230,7 +235,7 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
             key=lambda each: (
                 each.mute is not None,
                 each.level != "trouble",
-                each.cause.rule not in _OUTAGES,
+                not each.is_outage,
                 -each.affected,
             ),
         )
@@ -441,6 +446,7 @@ def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
         fix="give the busier task a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
         f"check {surge.change.sender or 'the process that sends them'}"
         + "".join(f"; until then, pause the task: {command}" for command in surge.commands),
+        remedies=tuple(remedy for remedy in surge.remedies if remedy.action != "add-slots"),
     )
 
 

@@ -44,6 +44,11 @@ class ExecutorCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     time_limits: tuple[str, ...] = ()
     needs_coroutines: bool = False
 
+    @property
+    def can_resize(self) -> bool:
+        """Whether a running worker can add and remove slots."""
+        return not (self.has_threads or self.has_one_slot)
+
     def can_interrupt(self, *, is_async: bool) -> bool:
         """Return whether it can stop a running task of this kind."""
         return self.interrupts and (is_async or not self.needs_coroutines)

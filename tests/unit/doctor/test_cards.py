@@ -152,6 +152,11 @@ def test_every_change_is_a_short_card_that_names_its_task_once(signal):
         assert "".join(words).count(TASK) <= 1, card
         assert re.fullmatch(r"about 28 (\w+ )?(calls|attempts)", card.count)
         assert incident.cause.calls
+        assert "default" in plain(card.title) + card.place + card.queue
+        has_button = any(remedy.action == "add-slots" for remedy in incident.cause.remedies)
+        advises_slots = re.search(r"(?<!not )add slots|the slots for it", incident.cause.fix)
+        if not incident.cause.workers:
+            assert has_button == bool(advises_slots), incident.cause.fix
 
 
 def test_examples_cover_every_kind_of_error():

@@ -60,6 +60,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         reads.read_dead_letters_grouped_by_error,
         reads.read_queue_reports,
         reads.read_pending_counts,
+        reads.read_outages,
     )
     doctor_report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S)
     queues = reads.read_queue_reports(context)
@@ -130,6 +131,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
             "report": report,
             "approvals": reads.read_event_waits(context).value if "event" in overview.blocked else None,
             "max_cards": MAX_CARDS,
+            "outages": [each.id for each in unmuted if each.is_outage],
             "background": [each.id for each in incidents if _is_background_advice(each)],
             "silent": reads.find_workers_not_sending_events(context),
         },
@@ -152,8 +154,12 @@ def _describe_calm(overview: Overview) -> str:
 def _summarize(overview: Overview, report: DoctorReport | None, pauses: Collection[str]) -> Iterator[str]:
     """Yield the verdict of the health checks, and the facts that an operator must not overlook."""
     incidents = report.incidents if report else ()
-    if count := sum(incident.needs_attention for incident in incidents):
-        yield f"{format_count(count, 'problem', 'needs', 'need')} attention."
+    urgent = [incident for incident in incidents if incident.needs_attention]
+    outages = [incident.title for incident in urgent if incident.is_outage]
+    yield from (f"{title}." for title in dict.fromkeys(outages))
+    if count := len(urgent) - len(outages):
+        noun = "other problem" if outages else "problem"
+        yield f"{format_count(count, noun, 'needs', 'need')} attention."
     if count := sum(incident.needs_review for incident in incidents):
         yield f"{format_count(count, 'change', 'needs', 'need')} a review."
     if overview.troubles:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from celeriac.control.explaining.results import BackendResult
+from celeriac.control.explaining.verdict import error_as_clause
 from celeriac.control.runs import lifecycle_state
 from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingTask
@@ -60,7 +61,7 @@ def readable_facts(explanation: Explanation, sentence: str, facts: Mapping[str, 
     shown.pop("history", None)
     if state_word(shown.get("result", "")) in LIFECYCLE or "progress" in shown:
         shown.pop("result", None)
-    if shown.get("error", "").rstrip(".") in sentence:
+    if error_as_clause(shown.get("error", "")) in sentence:
         shown.pop("error", None)
     if "retrying since" in shown:
         shown["first retry"] = shown.pop("retrying since")

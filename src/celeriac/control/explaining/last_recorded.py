@@ -7,10 +7,11 @@ from celeriac.control.explaining.verdict import (
     FINISH_THE_DEPLOY,
     WAITS_FOR_DEPLOY,
     VerdictText,
-    strip_final_punctuation,
+    error_as_clause,
 )
 from celeriac.control.runs import current_state_start_time, workers_that_ran_task
 from celeriac.records import RunRecord, RunState
+from celeriac.records.run import latest_generation
 from celeriac.units import format_local_time
 
 _NO_END_EVENT = "it is no longer pending, and no event reported its end"
@@ -19,6 +20,14 @@ _UNREPORTED_END_HINT = (
     "a task that raises Ignore reports no end, so check its result and the worker's log; "
     "otherwise its events were lost, or the worker was killed"
 )
+#: What a task waits for, by the cause of its suspension or by the reason why it was blocked. Its message is sent when
+#: such a wait begins, and nothing records when the wait ended.
+_AWAITED = {
+    "call": "its child tasks",
+    "receive": "an event",
+    "event": "an event",
+    "dependency": "the tasks that it comes after",
+}
 
 
 def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> VerdictText:
@@ -32,7 +41,7 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
     outcome = record.outcome
     when = format_local_time(outcome.ended_at)
     raised = record.run.mishap and record.run.mishap.error
-    error = f": {strip_final_punctuation(raised)}" if raised else ""
+    error = f": {error_as_clause(raised)}" if raised else ""
     runs = describe_attempts_and_workers(record)
     if outcome.attempts:
         runs = f"after starting {runs}"
@@ -101,6 +110,17 @@ def describe_attempts_and_workers(record: RunRecord) -> str:
     return f"{times}, on {listed}"
 
 
+def _describe_last_wait(record: RunRecord) -> str:
+    """Return what the time before a task's last start was spent on."""
+    started_at = record.outcome.started_at or 0.0
+    for event in reversed(latest_generation(record.run.history)):
+        if event.state in ("returned", "retrying") and event.at <= started_at:
+            if awaited := _AWAITED.get(event.suspension or event.blocked or ""):
+                return f"for {awaited}, and then for a worker"
+            break
+    return "once its last run was due"
+
+
 def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
     """Return the facts that the history adds to an explanation, in reading order."""
     outcome = record.outcome
@@ -111,7 +131,7 @@ def explanation_facts_from_history(record: RunRecord) -> dict[str, str]:
         f"attempt {repeat.number}": f"started because {repeat.cause}" for repeat in explain_repeats(record)
     }
     if outcome.wait_s is not None:
-        facts["waited"] = f"{outcome.wait_s:.3f}s once its last run was due"
+        facts["waited"] = f"{outcome.wait_s:.3f}s {_describe_last_wait(record)}"
     if outcome.run_s is not None:
         facts["run time"] = f"{outcome.run_s:.3f}s"
     retries = [event.at for event in record.run.history if event.state == "retrying"]

@@ -11,7 +11,7 @@ from celeriac.control.explaining.results import BackendResult
 from celeriac.flow.ordered.ordering import KeyWait
 from celeriac.pending import PendingTask
 from celeriac.pending.states import state_word
-from celeriac.redaction import shell_quote
+from celeriac.redaction import error_line, shell_quote
 from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_local_time, format_names, parse_timestamp
 
@@ -57,7 +57,7 @@ def describe_unpublished_task(task: PendingTask) -> VerdictText:
     if task.error is not None:
         sentence = (
             f"{name} could not be published and is quarantined in the {task.store}: "
-            f"{strip_final_punctuation(task.error)}."
+            f"{error_as_clause(task.error)}."
         )
         retry = Command(f"fix the cause, then retry it: celeriac {task.store} --send --aside")
         return "waiting", sentence, retry
@@ -261,7 +261,7 @@ def describe_dead_task(letter: Letter) -> VerdictText:
         "forbidden": "its sender is not allowed to send it",
         "unreadable": "it is encrypted with a key that the worker does not have",
     }.get(letter.reason, letter.reason)
-    error = f": {strip_final_punctuation(letter.error or '')}" if letter.exception else ""
+    error = f": {error_as_clause(letter.error or '')}" if letter.exception else ""
     if letter.state == "discarded":
         sentence = f"{name} failed, and its dead letter was discarded. It died because {cause}{error}."
         return "discarded", sentence, None
@@ -293,7 +293,7 @@ def describe_finished_task(
     if outcome.state == "SUCCESS":
         return "succeeded", f"It succeeded{when}{', after it was replayed' if letters else ''}.", None
     if outcome.state == "FAILURE":
-        error = strip_final_punctuation(format_error(outcome.result))
+        error = error_as_clause(format_error(outcome.result))
         return "failed", f"It failed{when}: {error}. It has no dead letter.", None
     if outcome.state == "REVOKED":
         if "expired" in str(outcome.result):
@@ -337,9 +337,9 @@ def format_error(result: Any) -> str:
     return f"{type(result).__name__}: {result}" if isinstance(result, BaseException) else str(result)
 
 
-def strip_final_punctuation(error: str) -> str:
-    """Remove the final punctuation of an error message, so that it can be part of a sentence."""
-    return error.rstrip().removesuffix(".").rstrip(" :")
+def error_as_clause(error: str) -> str:
+    """Return an error on one line and without its final punctuation, so that it can be part of a sentence."""
+    return error_line(error).removesuffix(".").rstrip(" :")
 
 
 def _format_finish_time(done: object) -> str:

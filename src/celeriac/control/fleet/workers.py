@@ -139,7 +139,7 @@ def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetai
         versions=extra["versions"],
         accepted=dict(stats.get("total") or {}),
         tasks=(),
-        can_resize=not (executor.has_threads or executor.has_one_slot),
+        can_resize=executor.can_resize,
     )
 
 

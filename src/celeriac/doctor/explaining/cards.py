@@ -10,8 +10,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from celeriac.doctor.finding import Finding
+from celeriac.doctor.finding import Finding, format_short_name_list
 from celeriac.doctor.incidents import Incident
+from celeriac.message.user_data import HIDDEN
 from celeriac.redaction import sanitize_line
 from celeriac.units import format_count, truncate
 
@@ -19,7 +20,7 @@ from celeriac.units import format_count, truncate
 Text = tuple[str, ...]
 #: The later sentences of a fix are folded if the title, the impact and the fix would have more words.
 MAX_WORDS = 50
-_MAX_CHARS = 1000
+_MAX_CHARS, _MAX_KEY_CHARS = 1000, 80
 #: A command is a whole text or follows a colon, and runs to the end of its clause.
 _COMMAND = r"""(?:^|(?<=: ))(?:celeriac|celery|timedatectl)(?: (?:'[^']*'|"'"|[^\s;,'(])+)+"""
 _SQL = r"\b(?:ALTER|COMMIT|GRANT|SELECT) [^;]+;(?: SELECT [^;]+;)?"
@@ -45,13 +46,18 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         place: Its location, unless the title has it.
         count: How much it affects, with the unit, such as "about 28 failing calls".
-        error: The class of the most common exception, if calls are failing.
+        queue: Its queues, such as 'queue "mail"', unless the title or the place names them.
+        key: The key of a policy that it concerns, such as 'key "acme" and 2 others'.
+        error: The class of the most common exception, if calls are failing. Otherwise, the error that has left
+            calls dead or waiting.
         more: The rest of a long fix.
         evidence: What was observed, one observation each.
     """
 
     title: Text
     place: str
+    queue: str = ""
+    key: str = ""
     count: str
     error: str
     impact: Text
@@ -72,13 +78,16 @@ def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
     is_named = cause.at.rpartition(" ")[2] in incident.title or (
         cause.subject and cause.subject.kind == "task"
     )
+    place = "" if is_named else cause.at
     return Card(
         title=title,
-        place="" if is_named else cause.at,
+        place=place,
+        queue=_describe_queues(cause, f"{incident.title} {place}"),
+        key=_describe_keys(cause),
         count=("about " if counted.signal else "") + format_count(counted.affected, counted.unit)
         if counted.affected
         else "",
-        error=cause.change.error.rpartition(".")[2],
+        error=_describe_error(incident),
         impact=impact,
         fix=_join(steps[:shown]),
         more=_join(steps[shown:]),
@@ -87,6 +96,37 @@ def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
             *(as_sentences(f"{it.source}: {it.text}", it.quoted_error) for it in incident.evidence),
         ),
     )
+
+
+def _describe_queues(cause: Finding, said: str) -> str:
+    if all(re.search(rf'[Qq]ueue "?{re.escape(queue)}(?![\w.-])', said) for queue in cause.queues):
+        return ""
+    noun = "queues" if len(cause.queues) > 1 else "queue"
+    quoted = [f'"{queue}"' for queue in cause.queues]
+    return f"{noun} {format_short_name_list(quoted)}"
+
+
+def _describe_keys(cause: Finding) -> str:
+    if not cause.limit_key:
+        return ""
+    key = HIDDEN
+    if cause.limit_key != HIDDEN:
+        key = f'"{truncate(sanitize_line(cause.limit_key), _MAX_KEY_CHARS)}"'
+    others = f" and {format_count(cause.other_keys, 'other')}" if cause.other_keys else ""
+    return f"key {key}{others}"
+
+
+def _describe_error(incident: Incident) -> str:
+    cause = incident.cause
+    if cause.change.error:
+        return cause.change.error.rpartition(".")[2]
+    errors = [cause.quoted_error]
+    if cause.calls and cause.calls.state in ("dead", "failed"):
+        errors += [each.quoted_error for each in incident.evidence]
+    distinct = [error for error in dict.fromkeys(errors) if error not in ("", HIDDEN)]
+    if not distinct:
+        return ""
+    return distinct[0] + (", among other errors" if distinct[1:] else "")
 
 
 def counted_finding(incident: Incident) -> Finding:

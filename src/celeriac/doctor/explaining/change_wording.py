@@ -74,6 +74,7 @@ class _Account(NamedTuple):
     fix: str
     is_trouble: bool = False
     suggests_pause: bool = False
+    suggests_slots: bool = False
 
 
 def _account_of_workers(change: Change, elapsed: str, idle: Sequence[str]) -> _Account:
@@ -118,6 +119,7 @@ def _with_occupant(account: _Account, explained: ExplainedChange) -> _Account:
         return account._replace(
             message=f"{message}, far longer than it usually runs",
             fix=f"see in the stack of a running call what {name} is waiting for, and give that a timeout",
+            suggests_slots=False,
         )
     return account._replace(
         message=message, fix=f"give {name} its own pool or a concurrency limit; otherwise {account.fix}"
@@ -144,6 +146,7 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
             message=f"{account.message} on this queue; it used to run on {former}",
             fix=f"route it back to {former}, or give its new queue the slots for it",
             suggests_pause=False,
+            suggests_slots=True,
         )
     if trait is None:
         return account
@@ -159,6 +162,7 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
         is_trouble=account.is_trouble or trait.kind == "result",
         # A pause would also stop the healthy calls.
         suggests_pause=account.suggests_pause and trait.kind != "value",
+        suggests_slots=False,
     )
 
 
@@ -213,13 +217,16 @@ def describe_change(
             account = _with_waiting_calls(account, explained, waiting)
     signal = "throttled" if explained.rate_limit else change.signal
     details = _details_of(explained, now, waiting)
+    remedies = _remedies_of(explained, idle)
+    if account.suggests_slots:
+        remedies += tuple(Remedy("add-slots", queue) for queue in change.queues)
     finding = Finding(
         level="trouble" if account.is_trouble else "advice",
         message=account.message,
         impact=_IMPACTS[signal],
         fix=account.fix,
         facts=_facts_of(change, details),
-        remedies=_remedies_of(explained, idle),
+        remedies=remedies,
         queues=(waiting[0].queue,) if waiting else change.queues,
         workers=change.silent_workers or change.workers,
         affected=change.affected,
@@ -318,7 +325,7 @@ def _with_pause(finding: Finding) -> Finding:
     return replace(
         finding,
         fix=f"{finding.fix}; until then, pause the task: {command}",
-        remedies=(Remedy("pause", target),),
+        remedies=(*finding.remedies, Remedy("pause", target)),
         commands=(command,),
     )
 
@@ -480,7 +487,9 @@ def _account_of_time(change: Change) -> _Account:
     times = format_latency(change.after) + _compared(change, format_latency(change.before))
     if change.signal == "wait":
         fix = "see what fills its queue or its limit; if that work is expected, add slots or raise the limit"
-        return _Account("waits longer to start", f"{task} has typically waited {times}", fix)
+        return _Account(
+            "waits longer to start", f"{task} has typically waited {times}", fix, suggests_slots=True
+        )
     message = f"{task} has typically taken {times}"
     if change.is_tail:
         message = f"a minority of slow calls has raised the mean run time of {task} to {times}"
@@ -556,4 +565,5 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
         message + (f"; it is sent by {sender}" if sender else ""),
         fix,
         suggests_pause=is_flood,
+        suggests_slots=True,
     )

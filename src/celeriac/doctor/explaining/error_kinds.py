@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from celeriac.doctor.explaining.code_locations import Location, locate
 from celeriac.records import RunError, RunRecord
-from celeriac.redaction import sanitize_line
+from celeriac.redaction import error_line
 from celeriac.units import truncate
 
 
@@ -119,4 +119,4 @@ def describe_error(error: str, traceback: str | None) -> tuple[str, Location]:
     """Return an error as one short line, and where it was raised."""
     # The first traceback of a chain has the original failure. That of a retry comes later.
     original = (traceback or "").partition("\nDuring handling of the above exception")[0]
-    return truncate(sanitize_line(error).removeprefix("builtins."), 200), locate(original)
+    return truncate(error_line(error).removeprefix("builtins."), 200), locate(original)

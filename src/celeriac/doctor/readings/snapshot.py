@@ -28,6 +28,7 @@ from celeriac.doctor.detection import changes
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.muting import read_mutes
 from celeriac.doctor.readings import floods, host, servers, stalled_queues, stuck_tasks, workers
+from celeriac.doctor.readings.awaited_calls import read_errors_of_awaited_calls
 from celeriac.doctor.readings.postgres_tables import find_exposed_tables, find_split_stores
 from celeriac.errors import CeleriacError
 from celeriac.flow.interventions.overrides import Pause, read_pauses_in_force
@@ -197,6 +198,9 @@ class SystemSnapshot:
         self.blocked = self._reading("blocked", self._count_blocked_tasks)
         self.blocked_tasks = self._second_reading("blocked_tasks", self._sample_blocked_tasks)
         self.held_keys = self._reading("held_keys", lambda: read_held_keys(self.plan))
+        self.awaited_errors = self._second_reading(
+            "awaited_errors", lambda: read_errors_of_awaited_calls(plan, self.held_keys.result())
+        )
         self.waiting_tasks = self._second_reading("waiting_tasks", self._sample_waiting_tasks)
         self.staged = self._reading("staged", lambda: self._count_pending_tasks("staged"))
         self.unplanned = self._reading("unplanned", self._tasks_sent_without_plan)
