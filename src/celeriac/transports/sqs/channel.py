@@ -30,6 +30,7 @@ from celeriac.transports.sqs.envelope import (
 )
 from celeriac.transports.sqs.errors import FAILURES, to_broker_error
 from celeriac.transports.sqs.leases import LEASE_S, VisibilityTimeoutRenewer, queue_name_from_url
+from celeriac.transports.sqs.purging import ReadyPurge, delete_all_messages
 from celeriac.transports.sqs.queues import FIFO_HOLD_MAX_S, PublishingChannel
 from celeriac.transports.sqs.receiving import LONG_POLL_S, QueuePollingThread
 from celeriac.transports.sqs.redrive import is_fifo, receive_count
@@ -94,6 +95,31 @@ class Channel(DispatchingChannel, PublishingChannel):
 
     def on_slot_freed(self) -> None:
         self._leases.notify_prefetch_limit_changed()
+
+    # Purging.
+
+    def _purge(self, queue: str) -> int:
+        """Delete all messages. If some are delayed or in flight, this takes a minute."""
+        ready, delayed, in_flight = self.message_counts(queue)
+        if not (delayed or in_flight):
+            return self.purge_ready_messages(queue)
+        try:
+            delete_all_messages(self._clients, self.existing_queue_url(queue))
+        except FAILURES as error:
+            raise to_broker_error(error, queue) from error
+        return ready + delayed + in_flight
+
+    def purge_ready_messages(self, queue: str) -> int:
+        """Delete the ready messages and return their number. Messages that are sent afterwards are not affected."""
+        if not self._has_queue(queue):
+            return 0
+        offset = clock_offset(self.connection.client, partial(self.read_server_time, queue))
+        try:
+            url = self.existing_queue_url(queue)
+            purge = ReadyPurge(self._clients, self._leases, self._settler, url, offset)
+            return purge.run(expected=self._size(queue))
+        except FAILURES as error:
+            raise to_broker_error(error, queue) from error
 
     # Health.
 

@@ -8,16 +8,22 @@ from __future__ import annotations
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 from botocore.exceptions import ClientError
 
 from celeriac.events import emit
+from celeriac.transports.host_clock import ClockOffset
 from celeriac.transports.sqs.clients import ClientCache
 from celeriac.transports.sqs.errors import FAILURES, is_transient_error, sqs_error_code
-from celeriac.transports.sqs.leases import BATCH_MAX, LEASE_S, queue_name_from_url
+from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityTimeoutRenewer, queue_name_from_url
+from celeriac.transports.sqs.settling import MessageSettler
 
 _MESSAGES_PER_THREAD = 200
 _THREADS_MAX = 16
+#: A queue with active senders never becomes empty. Once a purge holds this many of their messages, a batch without
+#: an older one ends it.
+_NEWER_MAX = 200
 #: Only a long poll asks all of SQS's servers, so only a long poll shows that the queue is empty.
 _WAIT_S = 1
 #: How long SQS may keep deleting messages after PurgeQueue.
@@ -45,41 +51,77 @@ def delete_all_messages(clients: ClientCache, url: str) -> None:
     wait_for_purge()
 
 
-def delete_ready_messages(clients: ClientCache, url: str, expected: int) -> int:
-    """Delete a queue's ready messages, of which there are about `expected`, and return their number.
+class ReadyPurge:
+    """Deletes the ready messages that were sent before it was created.
 
-    botocore's errors propagate.
+    Newer messages are held until the end. If they were given back at once, the purge would receive them again.
     """
-    started_at_ms = time.time() * 1000
-    threads = min(expected // _MESSAGES_PER_THREAD + 1, _THREADS_MAX)
-    batch_sizes: list[int] = []
 
-    def delete_batches() -> None:
-        while messages := (
-            clients.get(url)
-            .receive_message(
-                QueueUrl=url,
-                MaxNumberOfMessages=BATCH_MAX,
-                WaitTimeSeconds=_WAIT_S,
-                VisibilityTimeout=LEASE_S,
-                MessageSystemAttributeNames=["SentTimestamp"],
-            )
-            .get("Messages")
-        ):
-            entries = [
-                {"Id": str(number), "ReceiptHandle": message["ReceiptHandle"]}
-                for number, message in enumerate(messages)
-            ]
-            response = clients.quick(url).delete_message_batch(QueueUrl=url, Entries=entries)
-            for failed in response.get("Failed", ()):
-                raise ClientError({"Error": failed}, "DeleteMessageBatch")
-            batch_sizes.append(len(entries))
-            # A queue with active senders never becomes empty.
-            has_new = any(int(message["Attributes"]["SentTimestamp"]) > started_at_ms for message in messages)
-            if has_new and sum(batch_sizes) >= expected:
+    def __init__(
+        self,
+        clients: ClientCache,
+        leases: VisibilityTimeoutRenewer,
+        settler: MessageSettler,
+        url: str,
+        offset: ClockOffset | None,
+    ) -> None:
+        """`offset` is SQS's time minus this host's, if it is known."""
+        self._clients = clients
+        self._leases = leases
+        self._settler = settler
+        self._url = url
+        self._started_at = time.time()
+        if offset is not None and not offset.low_s <= 0 <= offset.high_s:
+            self._started_at += offset.low_s
+        self._batch_sizes: list[int] = []
+        self._newer: list[dict[str, Any]] = []
+
+    def run(self, expected: int) -> int:
+        """Delete the messages, of which there are about `expected`, and return their number.
+
+        botocore's errors propagate.
+        """
+        threads = min(expected // _MESSAGES_PER_THREAD + 1, _THREADS_MAX)
+        try:
+            with ThreadPoolExecutor(threads, "celeriac-sqs-purge") as pool:
+                for future in [pool.submit(self._delete_batches, expected) for _ in range(threads)]:
+                    future.result()
+        finally:
+            for message in self._newer:
+                self._settler.give_back(self._url, message)
+        return sum(self._batch_sizes)
+
+    def _delete_batches(self, expected: int) -> None:
+        while messages := self._receive():
+            newer = [message for message in messages if self._is_newer(message)]
+            if newer:
+                self._newer.extend(newer)
+                self._leases.start_renewing(self._url, [message["ReceiptHandle"] for message in newer])
+            if older := [message for message in messages if not self._is_newer(message)]:
+                self._delete(older)
+            elif sum(self._batch_sizes) >= expected or len(self._newer) >= _NEWER_MAX:
                 return
 
-    with ThreadPoolExecutor(threads, "celeriac-sqs-purge") as pool:
-        for future in [pool.submit(delete_batches) for _ in range(threads)]:
-            future.result()
-    return sum(batch_sizes)
+    def _receive(self) -> list[dict[str, Any]]:
+        response = self._clients.get(self._url).receive_message(
+            QueueUrl=self._url,
+            MaxNumberOfMessages=BATCH_MAX,
+            WaitTimeSeconds=_WAIT_S,
+            VisibilityTimeout=self._leases.lease_s,
+            MessageSystemAttributeNames=["All"],
+            MessageAttributeNames=["All"],
+        )
+        return list(response.get("Messages", ()))
+
+    def _is_newer(self, message: dict[str, Any]) -> bool:
+        return int(message["Attributes"]["SentTimestamp"]) > self._started_at * 1000
+
+    def _delete(self, messages: list[dict[str, Any]]) -> None:
+        entries = [
+            {"Id": str(number), "ReceiptHandle": message["ReceiptHandle"]}
+            for number, message in enumerate(messages)
+        ]
+        response = self._clients.quick(self._url).delete_message_batch(QueueUrl=self._url, Entries=entries)
+        for failed in response.get("Failed", ()):
+            raise ClientError({"Error": failed}, "DeleteMessageBatch")
+        self._batch_sizes.append(len(entries))

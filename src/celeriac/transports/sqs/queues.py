@@ -20,7 +20,6 @@ from celeriac.transports.host_clock import ServerTime
 from celeriac.transports.sqs.clients import AccessKey, ClientCache
 from celeriac.transports.sqs.envelope import MAX_VISIBILITY_TIMEOUT_S, seconds_until_due, send_request
 from celeriac.transports.sqs.errors import FAILURES, is_missing_queue, to_broker_error
-from celeriac.transports.sqs.purging import delete_all_messages, delete_ready_messages
 from celeriac.transports.sqs.redrive import QueueAttributeCache, is_fifo
 from celeriac.transports.sqs.settling import BackgroundCalls
 
@@ -54,7 +53,7 @@ _COUNT_ATTRIBUTES = (
 class PublishingChannel(ChannelExtensions, stock.Channel):
     """An SQS channel that declares queues and publishes.
 
-    It adds `message_counts`, `purge_ready_messages` and `events_queue` to kombu's interface.
+    It adds `message_counts` and `events_queue` to kombu's interface.
     """
 
     events_queue = EVENTS_QUEUE
@@ -154,26 +153,6 @@ class PublishingChannel(ChannelExtensions, stock.Channel):
 
     def _size(self, queue: str) -> int:
         return self.message_counts(queue)[0]
-
-    def _purge(self, queue: str) -> int:
-        """Delete all messages. If some are delayed or in flight, this takes a minute."""
-        ready, delayed, in_flight = self.message_counts(queue)
-        if not (delayed or in_flight):
-            return self.purge_ready_messages(queue)
-        try:
-            delete_all_messages(self._clients, self.existing_queue_url(queue))
-        except FAILURES as error:
-            raise to_broker_error(error, queue) from error
-        return ready + delayed + in_flight
-
-    def purge_ready_messages(self, queue: str) -> int:
-        """Delete the ready messages and return their number. Messages that are sent afterwards are not affected."""
-        if not self._has_queue(queue):
-            return 0
-        try:
-            return delete_ready_messages(self._clients, self.existing_queue_url(queue), self._size(queue))
-        except FAILURES as error:
-            raise to_broker_error(error, queue) from error
 
     def get_table(self, exchange: str) -> list[Any]:
         """Return an exchange's bindings. If runs are recorded, this also routes task events to the recorder's queue."""
