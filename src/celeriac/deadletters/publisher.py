@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import traceback as tracebacks
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
@@ -17,6 +18,7 @@ from celeriac.deadletters.letter import (
     read_task_name_and_ids,
     unauthenticated_letter_id,
 )
+from celeriac.errors import MessageTooBig
 from celeriac.message import TaskMessage, wire
 from celeriac.message.codec import republishable
 from celeriac.publish.rescue import rescue
@@ -32,8 +34,14 @@ if TYPE_CHECKING:
 
 TRACEBACK_BYTES_MAX = 64 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024
+_BYTES_MAX = {"exception": 512, "message": MESSAGE_BYTES_MAX, "traceback": TRACEBACK_BYTES_MAX}
+#: The limits for a letter that the broker has refused because of its size.
+_SHORT_BYTES_MAX = {"exception": 128, "message": 256, "traceback": 512}
 #: A worker is killed five seconds after its stop timeout, and must have spooled all its letters by then.
 _STOPPING_TIMEOUT_S = 2.0
+
+#: Builds a letter whose error texts have at most the given sizes.
+_LetterBuilder = Callable[[Mapping[str, int]], TaskMessage]
 
 
 class LetterPublisher:
@@ -93,7 +101,7 @@ class LetterPublisher:
         letter = letter_id_from_message(message, headers, info)
         if reason in wire.UNAUTHENTICATED_REASONS:
             letter = unauthenticated_letter_id(letter, reason, headers, body)
-        TaskMessage(headers=headers).death = {
+        death = {
             "letter": letter,
             "reason": reason,
             "queue": queue,
@@ -102,19 +110,26 @@ class LetterPublisher:
             "host": socket.gethostname(),
             "worker": worker,
             "died_at": self._clock.wall(),
-            **_format_exception_fields(exception, kind, traceback),
         }
+        details = _format_exception_fields(exception, kind, traceback)
         # kombu has decompressed the body, unless that failed.
         compression = None if getattr(message, "errors", None) else headers.get("compression")
         content = message.content_type, message.content_encoding
-        outgoing = republishable(
-            body, self._queue.name, headers, message.properties or {}, *content, compression
-        )
-        outgoing.declare = [self._queue]
+
+        def build_letter(bytes_max: Mapping[str, int]) -> TaskMessage:
+            truncated = {key: truncate_middle(text, bytes_max[key]) for key, text in details.items()}
+            own_headers = dict(headers)
+            TaskMessage(headers=own_headers).death = death | truncated
+            outgoing = republishable(
+                body, self._queue.name, own_headers, message.properties or {}, *content, compression
+            )
+            outgoing.declare = [self._queue]
+            return outgoing
+
         if is_only_copy:
-            self._publish_or_spool(outgoing)
+            self._publish_or_spool(build_letter)
         else:
-            self._publisher.publish_all([outgoing])
+            self._publish(build_letter)
         events.emit(
             "deadletters",
             "letter.written",
@@ -125,10 +140,18 @@ class LetterPublisher:
         )
         return letter
 
-    def _publish_or_spool(self, letter: TaskMessage) -> None:
+    def _publish(self, build_letter: _LetterBuilder) -> None:
+        try:
+            self._publisher.publish_all([build_letter(_BYTES_MAX)])
+        except MessageTooBig:
+            self._publisher.publish_all([build_letter(_SHORT_BYTES_MAX)])
+
+    def _publish_or_spool(self, build_letter: _LetterBuilder) -> None:
+        letter = build_letter(_BYTES_MAX)
         if self._has_timed_out and rescue(self._app, [letter], "the broker is away"):
             return
-        publish, is_stopping = partial(self._publisher.publish_all, [letter.copy()]), SLOT.is_worker_draining
+        publish = partial(self._publish, build_letter)
+        is_stopping = SLOT.is_worker_draining
         try:
             if is_stopping:
                 call_with_timeout(publish, _STOPPING_TIMEOUT_S)
@@ -155,7 +178,7 @@ def _format_exception_fields(
     kind: type[BaseException] | None,
     traceback: TracebackType | str | None,
 ) -> dict[str, str]:
-    """Return the exception, message and traceback as redacted, truncated text without local variables."""
+    """Return the exception, message and traceback as redacted text without local variables."""
     details: dict[str, str] = {}
     if isinstance(exception, BaseException):
         # billiard sends exceptions between processes in a wrapper.
@@ -174,9 +197,8 @@ def _format_exception_fields(
         )
     if traceback:
         details["traceback"] = traceback
-    limits = {"exception": 512, "message": MESSAGE_BYTES_MAX, "traceback": TRACEBACK_BYTES_MAX}
     # Redact before truncating, because the password in a truncated URL cannot be recognized.
-    return {key: truncate_middle(sanitize(value), limits[key]) for key, value in details.items()}
+    return {key: sanitize(value) for key, value in details.items()}
 
 
 def _safe_exception_message(exception: BaseException) -> str:

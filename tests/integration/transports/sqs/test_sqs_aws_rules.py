@@ -16,10 +16,12 @@ import pytest
 from celery import Celery
 from kombu import Exchange, Queue
 
+from celeriac.deadletters import LetterPublisher
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.history.task_events import TaskEventDispatcher
 from celeriac.message import wire
-from celeriac.transports.sqs import clients, envelope, purging, queues
+from celeriac.transports.host_clock import ClockOffset
+from celeriac.transports.sqs import channel, clients, envelope, purging, queues
 from servers.sqs_server import SqsGateway, SqsServer
 from support.sqs_queues import JOBS, Broker, Reader, send
 from support.waiting import eventually
@@ -165,6 +167,68 @@ def test_purge_of_ready_messages_has_ended_when_it_returns(broker: Broker, gatew
     assert connection.default_channel.queue_purge("jobs") == 13
     assert broker.counts() == (0, 0, 0)
     assert gateway.parameters("PurgeQueue") == []
+
+
+@pytest.mark.parametrize(("name", "max_receives"), [("jobs", None), ("jobs", 1), ("jobs.fifo", None)])
+def test_purge_spares_the_messages_that_are_sent_while_it_runs(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch, name: str, max_receives: int | None
+) -> None:
+    queue = broker.create(name, max_receives)
+    connection = broker.connect()
+    for _ in range(13):
+        send(connection, "old", queue)
+    run = purging.ReadyPurge.run
+
+    def send_and_run(purge: purging.ReadyPurge, expected: int) -> int:
+        started_at = time.time()
+        eventually(lambda: time.time() > started_at + 0.002)  # SQS's timestamps are in milliseconds.
+        send(connection, "new", queue)
+        return run(purge, expected)
+
+    monkeypatch.setattr(purging.ReadyPurge, "run", send_and_run)
+    assert connection.default_channel.queue_purge(name) == 13
+    assert broker.counts(name) == (1, 0, 0)
+    assert Reader(broker.connect(), queue).drain(1) == ["new"]
+
+
+def test_purge_from_a_host_whose_clock_is_ahead_spares_newer_messages(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection = broker.connect()
+    started_at = time.time() - 1
+    send(connection, "new")
+    monkeypatch.setattr(purging, "time", SimpleNamespace(time=lambda: started_at + 3600))
+    monkeypatch.setattr(channel, "clock_offset", lambda *_: ClockOffset(-3600, -3599))
+    assert connection.default_channel.queue_purge("jobs") == 0
+    assert broker.counts() == (1, 0, 0)
+
+
+@pytest.mark.parametrize("is_acknowledged", [False, True])
+def test_dead_letter_that_exceeds_the_queues_size_gets_a_short_traceback(
+    broker: Broker, is_acknowledged: bool
+) -> None:
+    broker.client.create_queue(QueueName=f"{broker.prefix}dead", Attributes={"MaximumMessageSize": "16384"})
+    connection = broker.connect()
+    send(connection, "x" * 7000, headers={"task": "shop.parse", "id": "1"})
+    reader = Reader(connection, acks=is_acknowledged)
+    reader.drain(1)
+    app = Celery(broker=broker.server.url, set_as_current=False)
+    app.conf.broker_transport = "celeriac.transports.sqs.transport:Transport"
+    app.conf.broker_transport_options = connection.transport_options
+    with closing(LetterPublisher(app, "dead", timeout_s=60)) as publisher:
+        error = ValueError(f"cannot parse {'x' * 7000}")
+        publisher.publish_dead_letter(
+            reader.messages[0],
+            reason="failed",
+            queue="jobs",
+            exception=error,
+            traceback=f"ValueError: {error}",
+        )
+    letters = Reader(broker.connect(), Queue("dead", Exchange(""), routing_key="dead"))
+    assert letters.drain(1) == ["x" * 7000]
+    death = letters.messages[0].headers[wire.DEATH]
+    assert death["exception"] == "builtins.ValueError"
+    assert death["traceback"].startswith("ValueError: cannot parse")
 
 
 @pytest.mark.parametrize("earlier_purges", [0, 1])
