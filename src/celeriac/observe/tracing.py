@@ -177,7 +177,8 @@ class Tracer:
             group = UUID(str(headers["group"]))
         except ValueError:
             return None
-        is_sampled = (group.int & (2**64 - 1)) < self._sample * 2**64
+        # The higher bits of a UUID include its variant, which is constant.
+        is_sampled = group.int % 2**56 < self._sample * 2**56
         shared = self._trace.SpanContext(
             trace_id=group.int,
             span_id=(group.int >> 64) or 1,
