@@ -58,6 +58,8 @@ _HEADERS: dict[str, frozenset[type]] = {
     "stamped_headers": frozenset({list, tuple}),
     "stamps": frozenset({dict}),
 }
+#: The fields whose default Celery uses only if they are missing, and not if they are null.
+_COUNTERS = ("retries", "replaced_task_nesting")
 
 
 class MalformedTask(InvalidTaskError):
@@ -76,6 +78,16 @@ def validate_task_message(message: Any) -> None:
         DecodeError, ContentDisallowed: If kombu cannot decode the body.
     """
     validate_task(message.headers, message.payload, message.body)
+
+
+def default_null_counters(message: Any) -> None:
+    """Set the counters of a valid message to 0 if they are null, as senders in other languages may write them."""
+    payload = message.payload
+    for name in _COUNTERS:
+        if message.headers.get(name, 0) is None:
+            message.headers[name] = 0
+        if type(payload) is dict and payload.get(name, 0) is None:
+            payload[name] = 0
 
 
 def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> None:

@@ -26,6 +26,7 @@ from celeriac.message.attempt import crash_count, has_crash_count
 from celeriac.message.validation import (
     MalformedTask,
     PoisonTask,
+    default_null_counters,
     request_fields_for_result_backend,
     require_safe_header,
     salvage_request_fields,
@@ -383,6 +384,7 @@ def build_validating_task_strategy(task: Any, app: Any, consumer: Any, **options
         message: Any, body: Any, ack: Any, reject: Any, callbacks: Any, **extra_options: Any
     ) -> Any:
         validate_task_message(message)
+        default_null_counters(message)
         is_late = may_have_ended(app, message)
         if is_late and (ending := find_earlier_ending(app, message)):
             return LateCopy(consumer, message, request_fields_for_result_backend(message)).drop(ending)

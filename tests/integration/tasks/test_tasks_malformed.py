@@ -37,6 +37,12 @@ def add(x, y):
 @shared_task(name="shop.total")
 def total(numbers):
     return sum(numbers)
+
+@shared_task(name="shop.retry_and_replace", bind=True)
+def retry_and_replace(self, x, y):
+    if self.request.retries < 1:
+        raise self.retry(countdown=0)
+    return self.replace(add.s(x, y))
 """
 
 JSON = "application/json"
@@ -155,6 +161,17 @@ def test_malformed_message_is_dead_lettered_and_the_next_task_runs_promptly(shop
     task_id = "x" if kind == "protocol 1 with text arguments" else MALFORMED[kind]["headers"].get("id")
     if isinstance(task_id, str):
         eventually(lambda: shop.app.AsyncResult(task_id).state == "FAILURE")
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_null_field_has_its_default(shop, protocol):
+    nulls = dict.fromkeys(("retries", "replaced_task_nesting", "timelimit", "argsrepr", "stamps", "eta"))
+    fields = {"task": "shop.retry_and_replace", "id": uuid.uuid4().hex, **nulls}
+    if protocol == 1:
+        publish(shop, **task(json.dumps({**fields, "args": [1, 2]}), task=..., id=..., retries=...))
+    else:
+        publish(shop, **task(**fields))
+    assert shop.app.AsyncResult(fields["id"]).get(timeout=60) == 3
 
 
 def test_malformed_task_of_another_sender_fails_the_rest_of_its_chain(shop):
