@@ -21,6 +21,7 @@ from celeriac.units import format_count
 if TYPE_CHECKING:
     from celeriac.onboarding.adopting import AdoptionResult
     from celeriac.onboarding.adopting.advice import Advice
+    from celeriac.onboarding.adopting.trial import Edit
     from celeriac.onboarding.scaffold import FileChange
 
 
@@ -346,23 +347,47 @@ def _print_adoption_result(adoption: AdoptionResult, path: str, *, err: bool = F
     _print_next_steps(adoption, err=err)
 
 
-def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
-    if adoption.sender_line is not None:
-        file = os.path.relpath(adoption.sender_file) if adoption.sender_file else "a module that they import"
+def _print_edit(edit: Edit, *, err: bool) -> None:
+    file = os.path.relpath(edit.file) if edit.file else "a module that they import"
+    if edit.after_line is None:
+        echo(f"\nAdd this line at the end of {file}:\n\n  {edit.line}", err=err)
+    else:
+        place = f"to {edit.function}(), which constructs the app, after line {edit.after_line} of {file}"
+        echo(f"\nAdd this line {place}:\n\n  {edit.line.strip()}", err=err)
+
+
+def _print_edits(adoption: AdoptionResult, *, err: bool) -> None:
+    from celeriac.onboarding.adopting.trial import Edit
+
+    echo(
+        "\nThe plan's routes, max_wait and sending limits apply only to senders that load it, such as your web "
+        "process.",
+        err=err,
+    )
+    for edit in adoption.edits:
+        _print_edit(edit, err=err)
+    first = adoption.edits[0]
+    if adoption.is_line_tried:
+        echo("\nThe comparison includes the edited app, loaded as a sender.", err=err)
+    elif first.file is None:
+        echo("\nThe line was not tried. To try it, name that module's file with --config-file.", err=err)
+    else:
         echo(
-            "\nThe plan's routes, max_wait and sending limits apply only to senders that load it, such as your web "
-            f"process.\nAdd this line at the end of {file}:\n\n  {adoption.sender_line}",
+            "\nThe edit was not tried. After making it, check that your web process starts and sends a task.",
             err=err,
         )
-        if adoption.is_line_tried:
-            echo("\nThe comparison includes the app with this line, loaded from another directory.", err=err)
-        elif adoption.sender_file is None:
-            echo("\nThe line was not tried. To try it, name that module's file with --config-file.", err=err)
-        else:
-            echo(
-                "\nThe line was not tried, which needs a plan file and an app that loads from any directory.",
-                err=err,
-            )
+    if first.function is not None and adoption.sender_line and adoption.sender_file:
+        echo(
+            f"\nIf you cannot change {first.function}(), the next line can replace that edit. It was not tried, and "
+            "it is enough only if every sender takes the app from that file.",
+            err=err,
+        )
+        _print_edit(Edit(adoption.sender_line, adoption.sender_file), err=err)
+
+
+def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
+    if adoption.edits:
+        _print_edits(adoption, err=err)
     relative_folder = os.path.relpath(adoption.folder)
     cd_hint = "" if relative_folder == "." else f"cd {quote(relative_folder)}, then "
     if adoption.launcher is not None:
@@ -378,8 +403,9 @@ def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
     if adoption.questions:
         echo("\nAnswer the questions above before you replace your workers.", err=err)
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
-    if adoption.sender_line is not None and adoption.sender_file is not None:
-        echo("Or keep those commands: add that line, and run celeriac recorder beside them.", err=err)
+    if adoption.edits and all(edit.file for edit in adoption.edits):
+        files = ", ".join(dict.fromkeys(os.path.relpath(str(edit.file)) for edit in adoption.edits))
+        echo(f"Or keep those commands: edit {files}, and run celeriac recorder beside them.", err=err)
 
 
 @click.command()

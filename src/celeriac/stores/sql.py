@@ -205,7 +205,8 @@ def _create_sqlite_engine(parsed: URL, folder: Path) -> Engine:
             "RECORD-004",
             f"the database's folder cannot be created: {error.strerror}.",
             at=str(path.parent),
-            fix="give this user write access, or name another file in [celeriac].state",
+            fix="give this user write access, or name another file in [celeriac].state, "
+            "like sqlite:////var/lib/shop/records.db",
         ) from error
     engine = create_engine(
         URL.create("sqlite+pysqlite", database=str(path.absolute())),

@@ -38,7 +38,10 @@ class SupervisorLock:
             descriptor = private_files.open_private_file(lock, os.O_RDWR)
         except OSError as error:
             raise SuperviseError(
-                "UP-002", f"cannot write in {self.folder}: {error.strerror}", fix="make the folder writable"
+                "UP-002",
+                f"cannot write in {self.folder}: {error.strerror}",
+                fix="make the folder writable; in a read-only project, mount a volume on it, or make it a symbolic "
+                "link to a writable directory",
             ) from error
         if not locks.lock_file(descriptor):
             holder = os.read(descriptor, 32).decode(errors="replace").strip()

@@ -508,13 +508,45 @@ def test_settings_module_of_the_workers_service_is_used_and_kept(place):
     assert read_plan(place.folder / "celeriac.toml").django_settings == "production"
 
 
+FLASK_FACTORY = """\
+from celery import Celery
+from flask import Flask
+
+def create_app():
+    site = Flask(__name__)
+    celery_app = Celery(site.name)
+    celery_app.config_from_object({"broker_url": open("broker.txt").read()})
+    site.extensions["celery"] = celery_app
+    return site
+"""
+
+
+def test_line_is_tried_in_the_factory_that_the_web_process_calls(place):
+    place.write("shop.py", FLASK_FACTORY)
+    place.write("broker.txt", "memory://")
+    place.write("make_celery.py", 'from shop import create_app\napp = create_app().extensions["celery"]\n')
+    place.write("Procfile", "worker: celery -A make_celery worker\n")
+    report = adopted(place)
+    assert report["edits"] == [
+        {
+            "line": "    import celeriac; celeriac.adopt(celery_app)",
+            "file": str(place.folder / "shop.py"),
+            "after_line": 8,
+            "function": "create_app",
+        }
+    ]
+    assert report["is_line_tried"], "the app loads only in its own directory"
+
+
 def test_second_app_and_missing_worker_command_are_reported(place):
     app = "from celery import Celery\napp = Celery(broker='redis://localhost:1', include={})\n"
     place.write("runner.py", app.format(["mail"]))
     place.write("second.py", app.format([]))
     place.write("mail.py", "from second import app\n@app.task\ndef send(): pass\n")
     shown = place.celeriac("adopt", "-A", "runner", within=120).stdout
-    assert "the second Celery app second:app" in shown
+    assert "ADOPT-161 the second Celery app second:app" in shown
+    assert "at the end of runner.py" in shown and "at the end of second.py" in shown
+    assert "edit runner.py, second.py" in shown
     assert "because no worker command was found" in shown
     assert "They are the same" not in shown
 

@@ -29,6 +29,7 @@ from celeriac.onboarding.adopting.deployment import (
     URL_OPTIONS,
     find_deployment_differences,
     list_omissions,
+    list_read_only_folder,
     list_second_apps,
     list_unset_variables,
 )
@@ -43,7 +44,16 @@ from celeriac.onboarding.adopting.discovery import (
     locate_app_of_command,
     read_deployment,
 )
-from celeriac.onboarding.adopting.questions import list_questions, separate_manual_workers
+from celeriac.onboarding.adopting.edits import (
+    choose_edit,
+    choose_edit_at_end_of_file,
+    choose_edits_of_second_apps,
+)
+from celeriac.onboarding.adopting.questions import (
+    ask_about_construction,
+    list_questions,
+    separate_manual_workers,
+)
 from celeriac.onboarding.adopting.snapshot import (
     AppSnapshot,
     AppVariable,
@@ -52,6 +62,7 @@ from celeriac.onboarding.adopting.snapshot import (
     SnapshotRequest,
     Trial,
 )
+from celeriac.onboarding.adopting.trial import Edit
 from celeriac.onboarding.adopting.writing import (
     PoolDraft,
     draft_pools_from_worker_commands,
@@ -216,11 +227,13 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
         questions: What the project's files leave open about its workers.
         advice: Suggested improvements.
         connected: The addresses to which the import tried to connect.
-        sender_line: The Python statement that applies the plan in processes that send tasks, or None if the app
-            already applies one or its senders cannot.
-        sender_file: The file to add it to, or None if the app is installed and its configuration file is unknown.
+        edits: The statements that apply the plan in processes that send tasks, and where to add them. The workers'
+            app comes first, unless it already applies a plan or its senders cannot.
+        sender_line: A statement for the workers' app that can be added at the end of a file, or None if that app
+            needs none. If a function constructs the app, it serves only the senders that import that file.
+        sender_file: That file, or None if the app is installed and its configuration file is unknown.
         launcher: The program that starts the workers, and should go on doing so.
-        is_line_tried: Whether the app was loaded with that statement in that file, from another directory.
+        is_line_tried: Whether the app was loaded with the edits.
         next_calls: The number of schedules whose next calls were compared between the schedulers.
         not_compared: What could not be compared, and why.
     """
@@ -238,6 +251,7 @@ class AdoptionResult(msgspec.Struct, frozen=True, kw_only=True):
     questions: list[Advice] = []
     advice: list[Advice]
     connected: list[str]
+    edits: list[Edit] = []
     sender_line: str | None = None
     sender_file: str | None = None
     launcher: str | None = None
@@ -291,11 +305,15 @@ def adopt_project(
     before, pools, draft = project.before, project.pools, project.draft_plan()
     differences, unstable = project.compare(draft)
     launched = [line for line in lines if line.launcher]
-    edit = launchers.choose_edit(before, config_file, is_launched=bool(launched))
+    edit = choose_edit(before, config_file, is_launched=bool(launched))
+    at_end = choose_edit_at_end_of_file(before, config_file, is_launched=bool(launched))
+    edits = choose_edits_of_second_apps(draft.app)
+    if edit is not None:
+        edits.insert(0, edit)
     plan_file = save(location.root, draft.text)
     tried = None
-    if plan_file is not None and edit.file is not None:
-        tried = project.try_edit(draft, plan_file, edit)
+    if plan_file is not None and edits and edits[0].file is not None:
+        tried = project.try_edits(draft, plan_file, edits)
     if config_file is None or tried is None:
         differences = [*launchers.report_skipped_setup(before, launched, app_path), *differences]
     other_apps = [line for line in all_lines if line not in own_lines]
@@ -322,14 +340,19 @@ def adopt_project(
         omissions=[
             *list_second_apps(draft.app),
             *list_unset_variables(draft.text),
+            *list_read_only_folder(location.root, lines),
             *list_omissions(before, lines, pools, other_apps=other_apps, carried=project.environ),
         ],
-        questions=list_questions(folder, lines, pools, alternatives=alternatives, lookalikes=lookalikes),
+        questions=[
+            *ask_about_construction(before),
+            *list_questions(folder, lines, pools, alternatives=alternatives, lookalikes=lookalikes),
+        ],
         advice=advice_on_requirements(before, location.root)
         + collect_advice(before, lines, pools, draft.settings, unstable),
         connected=before.connected,
-        sender_line=edit.line,
-        sender_file=edit.file,
+        edits=edits,
+        sender_line=at_end.line if at_end else None,
+        sender_file=at_end.file if at_end else None,
         launcher=next((line.launcher for line in launched), None),
         is_line_tried=tried is not None,
         next_calls=draft.app.next_calls.count,
@@ -465,29 +488,39 @@ class _Project:
         ]
         return [it for it in changed if it.what not in unstable] + unapplied, unstable
 
-    def try_edit(self, draft: _Draft, plan_file: Path, edit: launchers.Edit) -> list[ConfigDifference] | None:
-        """Load the edited app from another directory, and return how it differs from the app under `celeriac up`.
+    def try_edits(
+        self, draft: _Draft, plan_file: Path, edits: Sequence[Edit]
+    ) -> list[ConfigDifference] | None:
+        """Load the edited app as a sender, and return how it differs from the app under `celeriac up`.
 
-        The result is None if the app cannot be loaded from there even without the edit.
+        The sender starts in another directory, unless the app loads only in its own. The result is None if the app
+        cannot be loaded as a sender even without the edits.
         """
+        for is_elsewhere in (True, False):
+            found = self._try_edits(draft, plan_file, edits, is_elsewhere=is_elsewhere)
+            if found is not None:
+                return found
+        return None
+
+    def _try_edits(
+        self, draft: _Draft, plan_file: Path, edits: Sequence[Edit], *, is_elsewhere: bool
+    ) -> list[ConfigDifference] | None:
         root = self._root
-        trial = Trial(
-            root=str(root), django_settings=self._settings_to_set_up(), line=edit.line, file=edit.file
-        )
+        trial = Trial(root=str(root), django_settings=self._settings_to_set_up(), edits=tuple(edits))
         environ = self.environ | _url_variables_of_plan(draft.text, self.before)
         is_in_root = plan_file.absolute() == root / "celeriac.toml"
         variables = {**environ, PLAN_VARIABLE: "" if is_in_root else str(plan_file.absolute())}
 
-        def load(trial: Trial, folder: Path | None = None) -> AppSnapshot:
+        def load(trial: Trial, *, is_elsewhere: bool = is_elsewhere) -> AppSnapshot:
             with tempfile.TemporaryDirectory() as elsewhere:
                 return snapshot_app_in_subprocess(
-                    folder or Path(elsewhere),
+                    Path(elsewhere) if is_elsewhere else root,
                     replace(self._request, trial=trial),
                     environ=variables,
                     deadline_s=self._timeout_s,
                 )
 
-        unedited = replace(trial, line=None)
+        unedited = replace(trial, edits=())
         try:
             edited = load(trial)
         except AdoptError as error:
@@ -504,7 +537,7 @@ class _Project:
         if not edited.has_plan:
             return [
                 ConfigDifference(
-                    what=f"the line in {edit.file}",
+                    what=f"the line in {edits[0].file}",
                     before="added",
                     after="never runs",
                     fix=launchers.NAME_THE_FILE,
@@ -514,14 +547,14 @@ class _Project:
         if not found:
             return []
         # The app's own settings can depend on the directory, or change with each import.
-        unrelated = {it.what for it in compare_app_snapshots(load(unedited, root), load(unedited), root)}
+        in_root = load(unedited, is_elsewhere=False)
+        unrelated = {it.what for it in compare_app_snapshots(in_root, load(unedited), root)}
         if not is_in_root:
             unrelated.add("broker")  # The path of a file is relative to the plan.
         fix = f"set {PLAN_VARIABLE} for that process, or add the line to a module that is imported later"
+        sender = "a sender that starts in another directory" if is_elsewhere else "a sender"
         return [
-            replace(it, what=f"{it.what}, in a sender that starts in another directory", fix=fix)
-            for it in found
-            if it.what not in unrelated
+            replace(it, what=f"{it.what}, in {sender}", fix=fix) for it in found if it.what not in unrelated
         ]
 
     def _settings_to_set_up(self) -> str | None:

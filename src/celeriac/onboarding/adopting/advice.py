@@ -59,7 +59,7 @@ def collect_advice(
         *_advice_on_unsafe_settings(snapshot),
         *_advice_on_time_limits(snapshot, pools),
         *_advice_on_redis_broker(snapshot, pins),
-        *_advice_on_worker_options(lines, pools),
+        *_advice_on_worker_options(lines),
         *_advice_on_unstable_values(unstable),
         *_advice_on_executor(pools),
         *_advice_on_settings_kept_at_celery_defaults(
@@ -243,17 +243,7 @@ def _advice_on_redis_broker(snapshot: AppSnapshot, pins: Mapping[str, Any]) -> I
         )
 
 
-def _advice_on_worker_options(
-    lines: Sequence[CeleryCommandLine], pools: Sequence[PoolDraft]
-) -> Iterator[Advice]:
-    for pool in pools:
-        if pool.values.get("replicas") == "0":
-            yield make_advice(
-                "ADOPT-140",
-                f"no worker was found for {', '.join(pool.queues)}; their pool in the plan has no replicas.",
-                at=f"[pools.{pool.name}]",
-                fix="add the queues to a pool that has workers, and remove this pool",
-            )
+def _advice_on_worker_options(lines: Sequence[CeleryCommandLine]) -> Iterator[Advice]:
     for line in lines:
         if "without_heartbeat" in line.options:
             yield make_advice(

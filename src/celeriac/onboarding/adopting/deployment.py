@@ -14,7 +14,8 @@ from celeriac.onboarding.adopting.comparison import ConfigDifference
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine, NodeReference, expand_variables
 from celeriac.onboarding.adopting.services import Service
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
-from celeriac.onboarding.adopting.writing import PoolDraft, options_without_plan_equivalent
+from celeriac.onboarding.adopting.writing import PoolDraft, format_option, options_without_plan_equivalent
+from celeriac.system.private_files import STATE_FOLDER
 
 #: The options of `celery` that override a URL, each with the setting and the variable that do the same.
 URL_OPTIONS = {
@@ -23,6 +24,11 @@ URL_OPTIONS = {
 }
 #: The options of `celery` that change the app's settings, each with the variable that does the same.
 _CONFIG_OPTIONS = {"--config": "CELERY_CONFIG_MODULE", "--loader": "CELERY_LOADER"}
+#: The keys of systemd and Compose that can make a project's directory read-only.
+_READ_ONLY_KEYS = {
+    "BindReadOnlyPaths", "DynamicUser", "ProtectHome", "ProtectSystem", "ReadOnlyDirectories", "ReadOnlyPaths",
+    "read_only",
+}  # fmt: skip
 _KEEP_YOUR_COMMAND = "or keep `celery worker` (docs/adopt.md, step 2)"
 
 
@@ -140,13 +146,37 @@ def list_omissions(
 def list_second_apps(snapshot: AppSnapshot) -> list[Advice]:
     """Return an omission for each other app that owns tasks, and would send them without the plan."""
     return [
-        _omission(
-            f"the second Celery app {path}, which sends its tasks with its own settings and without the plan",
-            path,
-            "define its tasks on the workers' app, or add "
-            f"`import celeriac; celeriac.adopt({path.partition(':')[2] or 'app'})` after it is configured",
+        make_advice(
+            "ADOPT-161",
+            f"the second Celery app {path} sends its tasks with its own settings, and without the plan.",
+            at=construction.file if construction else path,
+            fix="add the line for it that is printed below, or define its tasks on the workers' app"
+            if construction
+            else "call celeriac.adopt() on it after it is configured, or define its tasks on the workers' app",
         )
-        for path in snapshot.second_apps
+        for path, construction in snapshot.second_apps.items()
+    ]
+
+
+def list_read_only_folder(root: Path, lines: Sequence[CeleryCommandLine]) -> list[Advice]:
+    """Return an omission for each reason why the project's processes may be unable to write beside the plan."""
+    reasons = {
+        line.at: f"{line.service.name} sets {', '.join(sorted(keys))}, so the project may be read-only"
+        for command in lines
+        for line in (command, *command.copies)
+        if (keys := _READ_ONLY_KEYS.intersection(line.service.other_keys))
+    }
+    if not (os.access(root, os.W_OK) or os.access(root / STATE_FOLDER, os.W_OK)):
+        reasons[str(root)] = "the project is read-only"
+    return [
+        make_advice(
+            "ADOPT-162",
+            f"{reason}. `celeriac up` and the recorder must write in .celeriac/, beside the plan.",
+            at=at,
+            fix="create that directory, and list it in the unit's ReadWritePaths= or mount a volume on it; "
+            "or make it a symbolic link to a writable directory",
+        )
+        for at, reason in reasons.items()
     ]
 
 
@@ -176,7 +206,7 @@ def _omitted_options(
     }
     if options:
         yield _omission(
-            ", ".join(f"{flag}={value}" if value else flag for flag, value in options.items()),
+            ", ".join(format_option(name, value) for name, value in options.items()),
             line.at,
             "set the ones that you need in the plan; docs/reference/plan.md lists its keys",
         )

@@ -9,13 +9,14 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from functools import partial
 from importlib.util import find_spec
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 from pathlib import Path
 from string import Template
 from typing import NamedTuple
 
 import msgspec
 from celery.bin.beat import beat
+from celery.bin.celery import celery
 from celery.bin.worker import worker
 
 from celeriac.errors import AdoptError
@@ -61,8 +62,11 @@ _DESTINATION = re.compile(
     re.DOTALL,
 )
 _COMMENT_LINE = re.compile(r"^[ \t]*[#;].*", re.MULTILINE)
-#: An expansion whose value is unknown: `$NAME`, `${NAME}`, `${{ NAME }}` or `$(command)`, but not `${NAME:-default}`.
-_VARIABLE = re.compile(r"\$(?!\{[A-Za-z_]\w*:?-[^}]*\})[{(A-Za-z_]|`")
+#: An expansion whose value is unknown, such as `$NAME`, `$@`, `$1`, `$(command)` or a template's `{{ name }}`.
+#: `${NAME:-default}` is not one.
+_VARIABLE = re.compile(r"\$(?!\{[A-Za-z_]\w*:?-[^}]*\})[{(\w@*]|`|\{[{%]")
+#: A word that may expand to any arguments, even if it has a default.
+_EXPANDED_WORD = re.compile(r"[$`]|\{[{%]")
 _DEFAULT = re.compile(r"\$\{([A-Za-z_]\w*):?-([^}]*)\}")
 
 
@@ -75,7 +79,7 @@ class CeleryCommandLine(msgspec.Struct, frozen=True, kw_only=True):
         options: The options, by Celery's parameter names. Flags have the value "". A variable with a default is
             written `${NAME:-default}`, as in a plan.
         at: The file and line.
-        unknown: Options whose value is a variable without a default, and variables that may contain options.
+        unknown: Options whose value is a variable without a default, and words that may expand to options.
         replicas: The number of replicas, if Compose, supervisord or `celery multi` specifies it.
         launcher: The Python program that runs the command, as in `nautobot-server celery worker`.
         global_options: The options of `celery` itself, such as `--broker`, and those that Celery does not declare.
@@ -137,6 +141,13 @@ def read_deployment(folder: Path) -> Deployment:
         ]
         commands += [command for command in found if not _may_be_prose(command)]
         lookalikes += [command for command in found if _may_be_prose(command)]
+        lookalikes += [
+            CeleryCommandLine(kind="worker", app=None, options={}, at=f"{path}:{number}")
+            for number, line, _ in fields
+            if any(
+                mention.is_run and _has_unknown_subcommand(mention) for mention in find_celery_mentions(line)
+            )
+        ]
         if not (found and formats.is_supervisor_file(path, texts)):
             lookalikes += _find_lookalikes(path, texts[path], found)
     return Deployment(_merge_copies(commands), lookalikes)
@@ -155,6 +166,13 @@ def _may_be_prose(command: CeleryCommandLine) -> bool:
     """Return whether a script's line may be like `log Starting celery worker`, which starts nothing."""
     is_behind_unknown_program = bool(command.wrapper) and command.launcher is None
     return command.service.is_script and is_behind_unknown_program and not _has_options(command)
+
+
+def _has_unknown_subcommand(mention: Mention) -> bool:
+    """Return whether a command is like `celery -A shop "$@"`, which may start a worker."""
+    arguments = [word for before, word in pairwise(["", *mention.words]) if before not in GLOBAL_OPTIONS]
+    first = next((word for word in arguments if not word.startswith("-")), "")
+    return bool(_EXPANDED_WORD.match(first)) and celery.commands.keys().isdisjoint(arguments)
 
 
 def _find_lookalikes(
@@ -321,11 +339,16 @@ def _parse_command(mention: Mention, at: str, service: Service) -> Iterator[Cele
         or _find_cli_option_value(after, "-A", "--app")
         or variables.get("CELERY_APP")
     )
-    app = None if not app or _VARIABLE.search(app) else expand_variable_defaults(app)
+    unknown_app = {"app": app} if app and _VARIABLE.search(app) else {}
+    app = None if not app or unknown_app else expand_variable_defaults(app)
     for own, count in _options_of_each_process(kind, after):
         parsed = {**_parse_options(before, {}), **own}
         options = {name: value for name, value in parsed.items() if not name.startswith("-")}
-        unknown = {name: value for name, value in options.items() if _VARIABLE.search(value or name)}
+        unknown = {
+            name: value
+            for name, value in options.items()
+            if _VARIABLE.search(value) or _EXPANDED_WORD.search(name)
+        }
         replicas = count or service.replicas
         own_service = msgspec.structs.replace(service, variables=variables)
         if count and service.replicas and service.replicas.isdecimal():
@@ -336,7 +359,7 @@ def _parse_command(mention: Mention, at: str, service: Service) -> Iterator[Cele
             kind="worker" if kind == "multi" else kind,
             app=app,
             options={name: value for name, value in options.items() if name not in unknown},
-            unknown=unknown,
+            unknown=unknown_app | unknown,
             replicas=replicas,
             launcher=launcher,
             global_options={
@@ -363,7 +386,7 @@ def _find_celery_subcommand_index(words: list[str]) -> int | None:
     """Return the index of the subcommand, or None if it is not `worker`, `multi` or `beat`."""
     for index, word in enumerate(words):
         is_value = index > 0 and words[index - 1] in GLOBAL_OPTIONS
-        if not (is_value or word.startswith(("-", "$"))):
+        if not (is_value or word.startswith("-") or _EXPANDED_WORD.match(word)):
             return index if word in ("worker", "multi", "beat") else None
     return None
 
@@ -387,10 +410,10 @@ def _parse_options(words: list[str], own: Mapping[str, tuple[str, bool]]) -> dic
         if not flag.startswith("--") and len(flag) > 2 and flag[:2] in declared:
             flag, equals, value = word[:2], "=", word[2:].removeprefix("=")
         if flag not in declared:
-            if word.startswith("$") and _VARIABLE.match(word):
-                parsed[word] = ""
-            elif word.startswith("-") and word.strip("-"):
+            if word.startswith("-") and word.strip("-"):
                 parsed[flag] = value
+            elif _EXPANDED_WORD.search(word):
+                parsed[word] = ""
             continue
         name, is_flag = declared[flag]
         parsed[name] = "" if is_flag else value if equals else next(following, "")

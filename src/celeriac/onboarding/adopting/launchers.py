@@ -1,47 +1,18 @@
-"""Where to adopt an app, and what to report, if the app is an installed package or a launcher starts it."""
+"""What to report if the app is an installed package, or if a launcher starts it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from pathlib import Path
-from typing import NamedTuple
 
-from celeriac.onboarding.adopting import dagster
 from celeriac.onboarding.adopting.comparison import ConfigDifference
+from celeriac.onboarding.adopting.construction import is_editable
 from celeriac.onboarding.adopting.discovery import GLOBAL_OPTIONS, CeleryCommandLine
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.onboarding.adopting.trial import Edit
 
 NAME_THE_FILE = (
     "delete the plan, and adopt again with --config-file and a Python file that the application loads"
 )
-
-
-class Edit(NamedTuple):
-    """The statement that adopts an app, if it needs one, and the file to add it to, if one is known."""
-
-    line: str | None = None
-    file: str | None = None
-
-
-def choose_edit(snapshot: AppSnapshot, config_file: Path | None, *, is_launched: bool) -> Edit:
-    """Return the edit that applies the plan in the application's own processes."""
-    # A launcher does not import the module that stands in for it, and that module would repeat the launcher's setup.
-    source = snapshot.origin if is_launched else snapshot.named
-    if snapshot.has_plan or source.module.startswith(dagster.APP_PACKAGE_PREFIX):
-        return Edit()
-    line = f"import celeriac; celeriac.adopt({source.variable})"
-    if config_file is None and _is_editable(source.file):
-        return Edit(line, source.file)
-    line = f"from {source.module} import {source.variable}; {line}"
-    if config_file is not None:
-        return Edit(line, str(config_file.absolute()))
-    if _is_editable(snapshot.django_settings_file):
-        return Edit(line, snapshot.django_settings_file)
-    return Edit(line)
-
-
-def _is_editable(file: str | None) -> bool:
-    return file is not None and {"site-packages", "dist-packages"}.isdisjoint(Path(file).parts)
 
 
 def report_skipped_setup(
@@ -49,7 +20,7 @@ def report_skipped_setup(
 ) -> Iterator[ConfigDifference]:
     """Report that the setup of each launcher is skipped, unless the `-A` module stands in for it."""
     is_new = app_path is not None and all(line.app != app_path for line in launched)
-    if is_new and _is_editable(snapshot.named.file):
+    if is_new and is_editable(snapshot.named.file):
         return
     for name in dict.fromkeys(line.launcher for line in launched):
         yield ConfigDifference(
@@ -60,9 +31,11 @@ def report_skipped_setup(
         )
 
 
-def report_unplaced_line(edit: Edit, launched: Sequence[CeleryCommandLine]) -> Iterator[ConfigDifference]:
+def report_unplaced_line(
+    edit: Edit | None, launched: Sequence[CeleryCommandLine]
+) -> Iterator[ConfigDifference]:
     """Report that no file is known from which a launcher would run the line."""
-    if launched and edit.line is not None and edit.file is None:
+    if launched and edit is not None and edit.file is None:
         yield ConfigDifference(
             what=f"the configuration file of {launched[0].launcher}",
             before="loaded",
@@ -71,9 +44,11 @@ def report_unplaced_line(edit: Edit, launched: Sequence[CeleryCommandLine]) -> I
         )
 
 
-def report_unknown_launcher(edit: Edit, lines: Sequence[CeleryCommandLine]) -> Iterator[ConfigDifference]:
+def report_unknown_launcher(
+    edit: Edit | None, lines: Sequence[CeleryCommandLine]
+) -> Iterator[ConfigDifference]:
     """Report an installed application of which neither a command nor a configuration file is known."""
-    if not lines and edit.line is not None and edit.file is None:
+    if not lines and edit is not None and edit.file is None:
         yield ConfigDifference(
             what="the command that starts the installed application's workers",
             before="runs",

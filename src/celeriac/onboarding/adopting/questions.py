@@ -6,9 +6,11 @@ from collections.abc import Iterator, Sequence
 from itertools import combinations
 from pathlib import Path
 
+from celeriac.errors import redacted
 from celeriac.onboarding.adopting.advice import Advice, make_advice
 from celeriac.onboarding.adopting.discovery import CeleryCommandLine, find_calls_that_start_workers
-from celeriac.onboarding.adopting.writing import PoolDraft, split_comma_separated_option
+from celeriac.onboarding.adopting.snapshot import AppSnapshot
+from celeriac.onboarding.adopting.writing import PoolDraft, format_option, split_comma_separated_option
 
 
 def separate_manual_workers(
@@ -63,9 +65,34 @@ def list_questions(
             for at in find_calls_that_start_workers(folder)
         ),
         *_ask_about_shared_queues(lines, pools),
+        *_ask_about_queues_without_worker(pools),
         *(question for line in lines for question in _ask_about_variables(line)),
     ]
     return list(dict.fromkeys(questions))
+
+
+def ask_about_construction(snapshot: AppSnapshot) -> Iterator[Advice]:
+    """Ask about the senders, if the app can be constructed without running the file that gets the line."""
+    construction = snapshot.construction
+    if construction is not None and construction.hidden_at is not None and not snapshot.has_plan:
+        yield make_advice(
+            "ADOPT-149",
+            f"does every sender, such as your web process, get its app from {construction.file}? "
+            "The app is constructed here, and a sender that runs only this code does not load the plan.",
+            at=construction.hidden_at,
+            fix="if not, call celeriac.adopt() on the app here, after it is configured",
+        )
+
+
+def _ask_about_queues_without_worker(pools: Sequence[PoolDraft]) -> Iterator[Advice]:
+    for pool in pools:
+        if pool.values.get("replicas") == "0":
+            yield make_advice(
+                "ADOPT-140",
+                f"which worker consumes {', '.join(pool.queues)}? None was found, so their pool has no replicas.",
+                at=f"[pools.{pool.name}]",
+                fix="add the queues to a pool that has workers, and remove this pool",
+            )
 
 
 def _ask_if_started(kind: str, at: str, reason: str) -> Advice:
@@ -104,6 +131,14 @@ def _ask_about_variables(line: CeleryCommandLine) -> Iterator[Advice]:
             f"what does {file} set? The unit reads that file, and the project has no readable one of that name.",
             at=line.at,
             fix="copy it beside the unit, delete the plan, and adopt again",
+        )
+    if line.is_worker and line.unknown:
+        arguments = redacted(", ".join(format_option(name, value) for name, value in line.unknown.items()))
+        yield make_advice(
+            "ADOPT-148",
+            f"what does this worker get for {arguments}? adopt cannot resolve that, and wrote the pool without it.",
+            at=line.at,
+            fix="correct the pool's queues and options, and write a pool for each way in which the command is run",
         )
     queues = line.options.get("queues", "")
     if "${" in queues:

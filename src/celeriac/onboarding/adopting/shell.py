@@ -12,8 +12,8 @@ from typing import NamedTuple
 from celeriac.onboarding.adopting import dagster
 
 _OPERATORS = "();<>|&"
-#: `${{ x }}`, `${x:-a b}`, `$((1 + 2))`, `$(nproc)` and backticks are one word, whatever they contain.
-_EXPANSION = re.compile(r"\$\{\{.*?\}\}|\$\{[^}]*\}|\$\(\(.*?\)\)|\$\([^()]*\)|`[^`]*`")
+#: `${{ x }}`, `${x:-a b}`, `$((1 + 2))`, `$(nproc)`, backticks and `{{ x }}` are one word, whatever they contain.
+_EXPANSION = re.compile(r"\$?\{\{.*?\}\}|\$\{[^}]*\}|\$\(\(.*?\)\)|\$\([^()]*\)|`[^`]*`")
 _PLACEHOLDER = re.compile("\ue000([0-9]+)\ue001")
 #: The program or a variable such as `$CELERY_BIN`, with an optional `KEY=`, Makefile prefix or directory before it.
 _PROGRAM = re.compile(r"(?:\w+=)?[@+-]?(?:(?:\S*[/}])?celery|\$[{(]?CELERY(?:_BIN)?[})]?)")

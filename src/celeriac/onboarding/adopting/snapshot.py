@@ -17,8 +17,9 @@ from typing import Any
 
 import msgspec
 
+from celeriac.onboarding.adopting.construction import Construction, ConstructionLog
 from celeriac.onboarding.adopting.schedule_comparison import ScheduleComparison
-from celeriac.onboarding.adopting.trial import append_line_on_import
+from celeriac.onboarding.adopting.trial import Edit, apply_edits_on_import
 
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
@@ -42,14 +43,12 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
         root: The project's directory, which is added to the import path.
         django_settings: The settings module, which `manage.py` imports before anything else. It is None if a
             launcher sets up Django.
-        line: The statement that adopts the app, or None to load the app unchanged.
-        file: The file to whose end it is added.
+        edits: The edits that adopt the project's apps. Without any, the app is loaded unchanged.
     """
 
     root: str
     django_settings: str | None
-    line: str | None = None
-    file: str | None = None
+    edits: tuple[Edit, ...] = ()
 
 
 class SnapshotRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,8 +102,9 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
         connected: The addresses to which the import tried to connect.
         named: The variable that the app's import path refers to.
         origin: The variable in the module that creates the app.
+        construction: The statement that constructs the app, if it is in the project.
         unimported: The suspected task modules that the app does not import.
-        second_apps: With a plan, the import paths of the other apps that own tasks and have no plan.
+        second_apps: With a plan, the construction of each other app that owns tasks and has no plan, by import path.
         unapplied: With a plan, the message and the fix for each of its values that is not in effect.
         next_calls: The comparison of the schedulers, if it was requested.
         django_settings: The name of Django's settings module.
@@ -127,12 +127,13 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
     has_database_schedules: bool = False
     connected: list[str]
     unimported: list[str] = []
-    second_apps: list[str] = []
+    second_apps: dict[str, Construction | None] = {}
     unapplied: list[tuple[str, str | None]] = []
     has_celery_command: bool = False
     has_plan: bool = False
     named: AppVariable = AppVariable()
     origin: AppVariable = AppVariable()
+    construction: Construction | None = None
     next_calls: ScheduleComparison = msgspec.field(default_factory=ScheduleComparison)
     django_settings: str | None = None
     django_settings_file: str | None = None
@@ -177,6 +178,7 @@ def intercept_network_connections(
 
 def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str]) -> AppSnapshot:
     """Import the app and its tasks as a worker would, and return its configuration."""
+    constructions = ConstructionLog()
     if request.trial is not None:
         _start_as_sender(request.trial)
     app = _import_app_with_optional_plan(request.app, request.plan)
@@ -230,12 +232,13 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
         has_plan=hasattr(app, "celeriac"),
         named=named,
         origin=origin,
+        construction=constructions.find(app),
         django_settings=django_settings,
         django_settings_file=_namespace_of(django_settings or "").get("__file__"),
         django_apps=[config.name for config in _django_app_configs()],
     )
     if request.plan is not None:
-        _verify_plan(app, snapshot)
+        _verify_plan(app, snapshot, constructions)
     if request.compares_schedules:
         snapshot.next_calls = _compare_next_calls(app, request)
     return snapshot
@@ -243,8 +246,8 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
 
 def _start_as_sender(trial: Trial) -> None:
     sys.path.insert(0, trial.root)
-    if trial.line and trial.file:
-        append_line_on_import(trial.file, trial.line)
+    if trial.edits:
+        apply_edits_on_import(trial.edits)
     if trial.django_settings:
         os.environ["DJANGO_SETTINGS_MODULE"] = trial.django_settings
         import_module("django").setup()
@@ -259,12 +262,15 @@ def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleCompariso
         return ScheduleComparison(not_compared=[f"the schedules: {type(error).__name__}: {error}"])
 
 
-def _verify_plan(app: Any, snapshot: AppSnapshot) -> None:
+def _verify_plan(app: Any, snapshot: AppSnapshot, constructions: ConstructionLog) -> None:
     from celeriac.app.checks.certificates import find_unchecked_certificates  # noqa: PLC0415
     from celeriac.app.checks.misrouting import other_apps_with_tasks  # noqa: PLC0415 - only with a plan
     from celeriac.app.checks.verification import find_unapplied_settings  # noqa: PLC0415
 
-    snapshot.second_apps = list(other_apps_with_tasks(app, app.celeriac.plan).values())
+    snapshot.second_apps = {
+        path: constructions.find(other)
+        for other, path in other_apps_with_tasks(app, app.celeriac.plan).items()
+    }
     refusals = [problem for problem in find_unchecked_certificates(app) if problem.severity == "error"]
     snapshot.unapplied = [
         (f"{error.code} {error.message}", error.fix) for error in (*find_unapplied_settings(app), *refusals)

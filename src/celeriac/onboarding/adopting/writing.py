@@ -197,8 +197,14 @@ def settings_from_options(lines: Sequence[CeleryCommandLine]) -> dict[str, Any]:
     }
 
 
+def format_option(name: str, value: str) -> str:
+    """Write an option of a `CeleryCommandLine`, or a word that may expand to options, as a command has it."""
+    word = f"--{name.replace('_', '-')}" if name.isidentifier() else name
+    return f"{word}={value}" if value else word
+
+
 def options_without_plan_equivalent(line: CeleryCommandLine, snapshot: AppSnapshot) -> dict[str, str]:
-    """Return the options of a command that are not carried over to the plan, by flag."""
+    """Return the options of a command that are not carried over to the plan. A worker's unknown ones are questions."""
     pool_keys = dict(_pool_settings_from_worker_options(line.options))
     settings = settings_from_options([line])
     taken = {
@@ -221,10 +227,7 @@ def options_without_plan_equivalent(line: CeleryCommandLine, snapshot: AppSnapsh
     if line.options.get("pidfile") == "":
         taken.add("pidfile")
     unsupported = {name: value for name, value in line.options.items() if name not in taken}
-    return {
-        name if name.startswith("$") else f"--{name.replace('_', '-')}": value
-        for name, value in (*unsupported.items(), *line.unknown.items())
-    }
+    return unsupported if line.is_worker else unsupported | line.unknown
 
 
 def render_plan_toml(

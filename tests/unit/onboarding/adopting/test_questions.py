@@ -175,3 +175,39 @@ def test_script_that_a_service_runs_through_another_is_preferred(adopt):
 )
 def test_pool_that_rests_on_an_assumption_comes_with_a_question(adopt, files, code):
     assert [asked for asked, _ in adopt(files).questions] == [code]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        '"$@"',
+        "$*",
+        '"${EXTRA[@]}" "${@:2}"',
+        "-Q $1",
+        "-Q mail-$REGION",
+        '-c "$SLOTS"',
+        "${OPTIONS:-}",
+        "${OPTIONS:--Q mail}",
+        "$(cat options)",
+        "`cat options`",
+        "-Q {{ queues }}",
+        "{{ options }}",
+        "-A $APP",
+    ],
+)
+def test_worker_with_arguments_that_cannot_be_resolved_is_a_question(adopt, arguments):
+    found = adopt({"start.sh": f"start() {{\n  exec celery worker {arguments}\n}}\nstart -Q mail\n"})
+    assert (found.questions, found.omitted) == ([("ADOPT-148", "start.sh:2")], [])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "is_asked"),
+    [('"$@"', True), ("$ROLE -l info", True), ('inspect "$@"', False), ("$OPTIONS flower", False)],
+)
+def test_command_whose_subcommand_cannot_be_resolved_is_a_question(adopt, arguments, is_asked):
+    found = adopt({**PROCFILE, "run.sh": f"exec celery -A shop {arguments}"})
+    assert found.questions == [("ADOPT-145", "run.sh:1")] * is_asked
+
+
+def test_queue_without_a_worker_is_a_question(adopt):
+    assert adopt({"Procfile": f"worker: {WORKER} -Q mail"}).questions == [("ADOPT-140", "[pools.unread]")]

@@ -1,0 +1,77 @@
+"""The line that adopts an app goes where the project constructs the app."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
+from celeriac.onboarding.adopting.deployment import list_read_only_folder
+from celeriac.onboarding.adopting.discovery import find_celery_command_lines
+from celeriac.onboarding.adopting.edits import choose_edit
+from celeriac.onboarding.adopting.questions import ask_about_construction
+
+pytestmark = pytest.mark.application
+
+FACTORY = """\
+def create():
+\tqueue = Celery(
+\t\t"shop",
+\t)
+\tif True:
+\t\tqueue.conf.task_default_queue = "main"
+\tif queue.main:
+\t\treturn queue
+\tqueue.set_default()
+"""
+SUBCLASS = """\
+class App(Celery):
+    def __init__(self):
+        super().__init__("shop")
+
+class Site:
+    def __init__(self):
+        self.queue: App = App()
+"""
+
+
+@pytest.mark.parametrize(
+    ("shop", "entry", "expected"),
+    [
+        (
+            "queue = Celery()\nimport circular",
+            "from shop import queue as app",
+            ("shop.py", None, "", "queue"),
+        ),
+        (FACTORY, "app = shop.create()", ("shop.py", 7, "\t", "queue")),
+        (SUBCLASS, "app = shop.Site().queue", ("shop.py", 8, " " * 8, "self.queue")),
+        ("def create():\n    return Celery()", "app = shop.create()", ("entry.py", None, "", "app")),
+    ],
+    ids=["module", "factory", "attribute", "unassigned"],
+)
+def test_line_follows_the_innermost_assignment_of_the_app(tmp_path, shop, entry, expected):
+    (tmp_path / "shop.py").write_text(f"from celery import Celery\n{shop}\n")
+    (tmp_path / "circular.py").write_text("from shop import queue\n")
+    (tmp_path / "entry.py").write_text(f"import shop\n{entry}\n")
+    snapshot = snapshot_app_in_subprocess(tmp_path, "entry:app")
+    edit = choose_edit(snapshot, None, is_launched=False)
+    file, after_line, indent, variable = expected
+    assert (Path(edit.file).name, edit.after_line) == (file, after_line)
+    assert edit.line == f"{indent}import celeriac; celeriac.adopt({variable})"
+    asked_at = [question.at for question in ask_about_construction(snapshot)]
+    assert asked_at == ([f"{tmp_path / 'shop.py'}:3"] if file == "entry.py" else [])
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "is_reported"),
+    [
+        ("work.service", "ExecStart=celery -A shop worker\nBindReadOnlyPaths=/opt/shop", True),
+        ("compose.yaml", "services: {work: {command: celery -A shop worker, read_only: true}}", True),
+        ("work.service", "ExecStart=celery -A shop worker\nUser=shop", False),
+    ],
+)
+def test_service_with_a_read_only_project_is_told_where_to_write(tmp_path, name, text, is_reported):
+    (tmp_path / name).write_text(text)
+    found = list_read_only_folder(tmp_path, find_celery_command_lines(tmp_path))
+    assert [advice.code for advice in found] == ["ADOPT-162"] * is_reported
