@@ -86,7 +86,7 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
         error: The class of the most common exception.
         cpus: How many CPUs the slow calls use on average.
         waiting: The state of the calls that were sent but have not run.
-        preceded_by, preceding_call: The task and the id of a `Forerunner`.
+        preceded_by, preceding_call: Always empty. They remain for the clients of the API.
     """
 
     phrase: Public[str] = ""

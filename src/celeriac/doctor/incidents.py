@@ -9,12 +9,11 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.doctor.explaining.error_kinds import CONTENTION, CRASH, QUOTA, classify_error
+from celeriac.doctor.explaining.error_kinds import CRASH, classify_error
 from celeriac.doctor.finding import INCONCLUSIVE, Finding, Level
 from celeriac.message.user_data import Error, Public, Quoting
 from celeriac.plan import Plan, Pool
 from celeriac.records.mutes import Mute
-from celeriac.redaction import shell_quote
 from celeriac.units import format_count
 
 #: These stop or endanger all tasks.
@@ -95,8 +94,8 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "outbox-waiting": _OUTAGES,
     "schedule-skipped": (*_HANGS, "slower", "failures", "queue-unread"),
     "task-stuck": ("results-away", "slower"),
-    "failures": (*_BAD_CALLS, "worker-clock-skew", "crashes", "surge"),
-    "slower": ("memory-growing", "failures", "surge"),
+    "failures": (*_BAD_CALLS, "worker-clock-skew", "crashes"),
+    "slower": ("memory-growing", "failures"),
     "faster": ("failures",),
     "crashes": ("memory-growing",),
     "breaker-open": ("failures",),
@@ -108,15 +107,11 @@ _CAUSES: dict[str, tuple[str, ...]] = {
 }
 #: These can be caused by any task that uses the same workers. The others need a cause in the same task.
 _SHARED_SYMPTOMS = ("queue-late", "wait", "expiries", "drop")
-#: These can follow from one call that holds a lock or loads a shared service.
-_CONTENTION = (*_HANGS, *_SHARED_SYMPTOMS, "slower", "failures", "slots", "queue-flooded")
 #: Changes of one kind that begin this close together probably have one cause.
 _SAME_ONSET_S = 60.0
 _HARMFUL_WAIT_S = 15.0
 #: A task that occupies a smaller share of one worker's slots does not explain the delays of other tasks.
 _MIN_SLOT_SHARE = 0.25
-#: A surge can overload a service that other tasks use if it keeps this many slots busy, and does not begin later.
-_MIN_OVERLOAD_SLOTS, _ONSET_ERROR_S = 0.5, 20.0
 
 
 class Evidence(Quoting, frozen=True):
@@ -215,13 +210,6 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
     for root in sorted(roots, key=lambda it: (findings[it].level != "trouble", findings[it].at)):
         if place := place_of(findings[root]):
             leaders[root] = places.setdefault(place, root)
-        else:
-            stuck = (
-                it
-                for it in roots
-                if findings[it].rule in _HANGS and _may_hold_lock(findings[it], findings[root])
-            )
-            leaders[root] = next(stuck, root)
     members: dict[int, list[Finding]] = {}
     for position, finding in enumerate(findings):
         root = position
@@ -298,8 +286,6 @@ def _can_explain(plan: Plan, cause: Finding, symptom: Finding) -> bool:
         "nothing-runs",
     ):
         return _is_in_reach(cause, symptom)
-    if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
-        return can_overload(cause, symptom)
     if symptom.signal == "drop" and cause.task and cause.task == symptom.change.sender:
         return True
     if _is_ruled_out(cause, symptom):
@@ -326,31 +312,6 @@ def _is_in_reach(cause: Finding, symptom: Finding) -> bool:
     if cause.rule == "tasks-paused":
         return cause.task == symptom.task if cause.task else bool({*cause.queues} & {*symptom.queues})
     return True
-
-
-def _may_hold_lock(holder: Finding, victim: Finding) -> bool:
-    """Return whether a slow or stuck task may hold the locks or connections that another task fails to get."""
-    is_starved = victim.signal == "failures" and classify_error(_error_of(victim)) is CONTENTION
-    return is_starved and holder.kind in (*_HANGS, "slower") and holder.task != victim.task
-
-
-def can_overload(surge: Finding, symptom: Finding) -> bool:
-    """Return whether a surge can be the load behind slow or failing calls, whichever pool it runs in."""
-    lead_s = (symptom.since or 0) - (surge.since or 0)
-    if (
-        symptom.signal not in ("slower", "failures")
-        or place_of(symptom)
-        or not -_ONSET_ERROR_S <= lead_s <= 2 * _SAME_ONSET_S
-    ):
-        return False
-    if symptom.signal == "failures" and not _follows_load(symptom):
-        return False
-    # A quota counts calls, however short they are.
-    is_heavy = (surge.busy_slots or 0) >= _MIN_OVERLOAD_SLOTS or (
-        classify_error(_error_of(symptom)) is QUOTA and surge.affected >= symptom.affected
-    )
-    # A task in trouble may send more calls, such as alerts.
-    return surge.task == symptom.task or (surge.change.sender != symptom.task and is_heavy)
 
 
 def _is_ruled_out(cause: Finding, symptom: Finding) -> bool:
@@ -432,47 +393,9 @@ def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
     )
 
 
-def _with_overload(surge: Finding, related: Sequence[Finding]) -> Finding:
-    """Reword a surge that harms running calls, for which more slots are the wrong fix."""
-    harmed = [each for each in related if can_overload(surge, each)]
-    if not harmed:
-        return surge
-    worst = max(harmed, key=lambda each: (each.task != surge.task, each.affected))
-    harm = worst.change.phrase if worst.task == surge.task else worst.title
-    return replace(
-        surge,
-        title=f"{surge.title}, and {harm}",
-        message=f"{surge.message}; the changes began together, so these calls probably overload a database or service",
-        fix="give the busier task a rate or a concurrency limit, and do not add slots; if its calls are not expected, "
-        f"check {surge.change.sender or 'the process that sends them'}"
-        + "".join(f"; until then, pause the task: {command}" for command in surge.commands),
-        remedies=tuple(remedy for remedy in surge.remedies if remedy.action != "add-slots"),
-    )
-
-
-def _with_forerunner(cause: Finding, related: Sequence[Finding]) -> Finding:
-    """Mention the call that began just before the trouble. Its timing is a hint, and does not make it the cause."""
-    change = next((each.change for each in (cause, *related) if each.change.preceded_by), None)
-    if change is None or change.preceded_by == cause.task or cause.kind not in _CONTENTION:
-        return cause
-    if cause.signal == "failures" and not _follows_load(cause):
-        return cause
-    command = f"celeriac why {shell_quote(change.preceding_call)}"
-    return replace(
-        cause,
-        fix=f"{cause.fix}; a call of {change.preceded_by} started just before and is still running, which may be a "
-        f"coincidence, so check whether it holds a lock or loads a service that these calls need: {command}",
-        commands=(*cause.commands, command),
-    )
-
-
 def _ends_with_cause(symptom: Finding, cause: Finding) -> bool:
-    """Return whether a symptom needs no action of its own. The victim of an overload must not be paused."""
-    if cause.signal == "surge" and symptom.signal in ("slower", "failures"):
-        return symptom.task != cause.task
-    if _may_hold_lock(cause, symptom) or (
-        cause.rule in _OUTAGES and symptom.rule in (*_HANGS, "queue-stalled")
-    ):
+    """Return whether a symptom needs no action of its own."""
+    if cause.rule in _OUTAGES and symptom.rule in (*_HANGS, "queue-stalled"):
         return True
     if symptom.kind == "tasks-blocked" and symptom.subject and symptom.subject.kind == "dead-letters":
         return False  # An ordered key waits until an operator replays, discards or skips its dead letter.
@@ -485,20 +408,7 @@ def _find_culprit(cause: Finding, related: Sequence[Finding]) -> Finding:
     if _is_plain_backlog(cause):
         # A task that has stopped starting fills the queue because it is waiting, and not because it floods it.
         return next((it for it in related if it.signal == "drop" and it.task == cause.task), cause)
-    failing = {it.task for it in related if it.signal == "failures"}
-    holders = [it for it in related if _may_hold_lock(it, cause) and it.task not in failing]
-    return max(holders, key=lambda it: it.busy_slots or 0, default=cause)
-
-
-def _with_victim(cause: Finding, related: Sequence[Finding]) -> Finding:
-    victim = next((it for it in related if _may_hold_lock(cause, it)), None)
-    if victim is None:
-        return cause
-    return replace(
-        cause,
-        title=f"{cause.title}, and {victim.title}",
-        fix=f"check whether the first task holds the locks or connections that the second needs; {cause.fix}",
-    )
+    return cause
 
 
 def _delays_its_new_queue(cause: Finding, related: list[Finding]) -> bool:
@@ -539,10 +449,6 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
         )
         cause = _speak_for_peers(largest, len(peers))
         related = [each for each in findings if each is not largest]
-    if cause.signal == "surge":
-        cause = _with_overload(cause, related)
-    cause = _with_victim(cause, related)
-    cause = _with_forerunner(cause, related)
 
     title = cause.title or cause.at
     # Findings of different kinds count the same calls.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from celeriac.cli.doctor import print_findings
 from celeriac.doctor import Finding, run_rules, select_rules
 from celeriac.doctor.detection.affected_calls import Trait
-from celeriac.doctor.detection.changes import ExplainedChange, Forerunner
+from celeriac.doctor.detection.changes import ExplainedChange
 from celeriac.doctor.detection.detector import Change
 from celeriac.doctor.detection.metrics import SignalName
 from celeriac.doctor.examination import _with_defaults
@@ -69,7 +69,7 @@ EXPLANATIONS = [
     {"rate_limit": "1/s"},
     {"former_queues": ("bulk",)},
     {"lifetimes_s": (60, -5)},
-    {"forerunner": Forerunner("shop.migrate", "id")},
+    {"failures_by_worker": (("web-1@a", 40),), "spared_workers": ("web-2@a",)},
 ]
 PLACES = [
     {},

@@ -121,7 +121,8 @@ def test_healthy_hour_has_no_change(name, seed):
         ({"rate": 0}, "drop", 0),
     ],
 )
-def test_change_is_found_with_its_onset_and_size_until_it_ends(incident, signal, value, seed):
+def test_change_is_found_with_its_onset_and_size_until_it_ends(incident, signal, value, seed, monkeypatch):
+    monkeypatch.setattr("celeriac.doctor.detection.detector._MIN_VOLUME_HISTORY_S", ONSET / 2)
     traffic = Traffic(seed, ONSET + 200, lambda second, _: incident if ONSET <= second < ONSET + 100 else {})
 
     (change,) = traffic.changes(ONSET + 85)
@@ -161,6 +162,33 @@ def test_release_is_blamed_only_if_the_previous_one_is_healthy(upgraded, failing
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("gap_s", [20, 50, 80])
+@pytest.mark.parametrize(("bad", "blamed"), [(["v3"], "v3"), (["v2", "v3"], "v2")])
+def test_of_two_deploys_the_first_bad_one_is_blamed(bad, blamed, gap_s, seed):
+    def shape(second, _):
+        release = f"v{1 + (second >= 300) + (second >= 300 + gap_s)}"
+        return {"release": release, "fails": float(release in bad)}
+
+    (change,) = Traffic(seed, 480, shape).changes(480)
+    assert change.release == blamed
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_release_that_ran_well_at_first_is_not_blamed(seed):
+    def shape(second, _):
+        return {"release": f"v{1 + (second >= 300)}", "fails": float(second >= 345)}
+
+    (change,) = Traffic(seed, 440, shape).changes(440)
+    assert change.release is None
+
+
+@pytest.mark.parametrize(("history_s", "signals"), [(480, []), (2000, ["surge"])])
+def test_more_calls_that_do_no_harm_need_half_an_hour_of_history(history_s, signals):
+    traffic = Traffic(0, history_s + 90, lambda second, _: {"rate": 20} if second > history_s else {})
+    assert [each.signal for each in traffic.changes(history_s + 90)] == signals
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("incident", [{"fails": 1.0}, {"run_s": 6.0}])
 def test_earlier_incident_neither_hides_nor_backdates_the_next(incident, seed):
     traffic = Traffic(seed, 1300, lambda second, _: incident if 600 < second < 900 or second > ONSET else {})
@@ -196,7 +224,7 @@ def test_sender_that_starts_just_after_the_records_has_no_baseline():
         ActivityRow(10, START + at, "bill" if at else "mail", "default", "", "", Activity(sent=30))
         for at in range(0, 200, 10)
     ]
-    assert [change.before for change in detect_changes(rows, START + 200)] == [None]
+    assert [change.before for change in detect_changes(rows, START + 200, with_leads=True)] == [None]
 
 
 def test_routine_retries_do_not_hide_permanent_failures():

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import closing
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +17,7 @@ from celeriac.control import broker
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
 from celeriac.control.explaining.progress import LiveTaskInfo
-from celeriac.doctor.detection.affected_calls import find_shared_tenant, find_trait, parse_call
+from celeriac.doctor.detection.affected_calls import find_trait, parse_call
 from celeriac.doctor.detection.detector import detect_changes
 from celeriac.doctor.explaining.code_locations import locate
 from celeriac.doctor.readings.snapshot import SystemSnapshot
@@ -84,12 +86,32 @@ def shop_with(system, shape, rate=1):
             "is failing when argument order.sum is None",
         ),
         (
-            lambda n, bad: {"kwargs": {"rows": [n] * (3 + 90 * bad)}, "run_s": 0.1 + bad},
+            lambda n, bad: {
+                "kwargs": {"rows": [n] * (3 + 90 * bad)},
+                "error": "MemoryError()" if bad else None,
+            },
             1,
-            "larger arguments",
+            "is failing with larger arguments",
         ),
-        (lambda _, bad: {"kwargs": {"days": 7 + 90 * bad}, "run_s": 0.1 + bad}, 1, "larger arguments"),
-        (lambda n, bad: {"kwargs": {"serial": n**3, "day": 20 + bad}, "run_s": 0.1 + bad}, 1, "times slower"),
+        (
+            lambda _, bad: {
+                "kwargs": {"version": 2} if bad else {"n": 1},
+                "error": "ConnectionError()" if bad else None,
+            },
+            1,
+            "is failing",
+        ),
+        (
+            lambda n, bad: {"kwargs": {"n": n, **({"version": 2} if bad else {})}, "run_s": 0.1 + bad},
+            1,
+            "times slower",
+        ),
+        (
+            lambda n, bad: {"kwargs": {"user": 7 if bad else n}},
+            5,
+            "is being sent much more often with duplicate calls",
+        ),
+        (lambda n, bad: {"kwargs": {"user": 7 if bad else n, "row": n}}, 5, "is being sent much more often"),
         (lambda n, bad: {"kwargs": {"order": n // (1 + bad)}}, 2, "with duplicate calls"),
         (lambda n, bad: {"parent_id": f"run-{n - 2}" if bad and n % 2 == 0 else None}, 3, "sending itself"),
         (lambda _, bad: {"queue": "urgent" if bad else "default"}, 5, 'has moved to queue "urgent"'),
@@ -113,7 +135,8 @@ def shop_with(system, shape, rate=1):
         ),
     ],
 )
-def test_title_says_what_sets_the_affected_calls_apart(system, shape, rate, title):
+def test_title_says_what_sets_the_affected_calls_apart(system, monkeypatch, shape, rate, title):
+    monkeypatch.setattr("celeriac.doctor.detection.detector._MIN_VOLUME_HISTORY_S", 60)
     (found,) = shop_with(system, shape, rate).found("task-changed")
     assert found.title.endswith(title)
 
@@ -190,36 +213,35 @@ def test_long_task_that_holds_the_slots_is_named(system, monkeypatch):
     assert incident.cause.message.endswith("export has held 2 slots for over 30s")
     assert incident.cause.fix.startswith("give export its own pool")
     assert incident.needs_attention
+    assert "terminate" not in [each.action for each in incident.cause.remedies]
+
+
+def test_call_that_hangs_can_be_stopped(system, monkeypatch):
+    incident = standstill(system, monkeypatch, *running("bill", 100, 99))
+    assert "what this task is waiting for" in incident.cause.fix
     assert [each.action for each in incident.cause.remedies] == ["terminate"]
 
 
-@pytest.mark.parametrize(("age_s", "is_named"), [(103, True), (80, False), (240, False)])
-def test_hang_mentions_the_rare_call_just_before_it(system, monkeypatch, age_s, is_named):
-    incident = standstill(
-        system, monkeypatch, *running("bill", 100, 99), *running("migrate", age_s, queue="bulk")
-    )
-    assert "migrate" not in incident.title
-    assert ("a call of migrate started" in incident.cause.fix) == is_named
-    assert "what this task is waiting for" in incident.cause.fix
-
-
-@pytest.mark.parametrize(("ages_s", "is_named"), [((120,), True), ((120, 140, 170, 200), False)])
-def test_slowdown_is_not_blamed_on_a_routine_task(system, ages_s, is_named):
-    shop = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad})
-    record(shop.plan, *running("report", *ages_s, queue="bulk"))
-    (incident,) = shop.examine("task-changed").incidents
-    assert ("a call of report started" in incident.cause.fix) == is_named
-
-
-@pytest.mark.parametrize(("others", "is_named"), [("bolt", True), ("hush", False)])
-def test_masked_tenant_is_found_in_the_waiting_retries(system, others, is_named):
-    shop = shop_with(system, lambda n, bad: {"state": "retrying"} if bad and n % 3 == 0 else {})
-    for n in range(225, 261):
-        shop.send("bill", "default", task_id=f"run-{n}", args=[others if n % 3 else "hush"])
+@pytest.mark.parametrize("others", [[], ["web-2@host"]])
+def test_worker_that_has_taken_every_call_is_named(system, monkeypatch, others):
+    shop = shop_with(system, lambda _, bad: {"error": "ConnectionError()" if bad else None})
+    live = [SimpleNamespace(name=name, queues=("default",)) for name in ("web-1@host", *others)]
+    monkeypatch.setattr(SystemSnapshot, "live_consumers", lambda _: live)
     (found,) = shop.found("task-changed")
-    assert found.title.endswith("for one value of argument 1") == is_named
-    assert ("circuit breaker" in found.fix) != is_named
-    assert "hush" not in repr(found)
+    assert "the recent failures were on web-1@host (100)" in found.message
+    assert ("and none on web-2@host" in found.message) == bool(others)
+    assert found.fix.startswith("compare web-1@host") == bool(others)
+    assert ("pause" in found.fix) != bool(others)
+
+
+def test_releases_near_a_change_are_listed_if_none_is_blamed(system):
+    def shape(n, bad):
+        release = f"v{1 + (n >= 60) + (n >= 70) + (n >= 80)}"
+        return {"error": "OSError()" if bad else None, "detail": EventDetail(release=release)}
+
+    (incident,) = shop_with(system, shape).examine("task-changed").incidents
+    assert "release" not in incident.title + incident.cause.fix
+    assert re.findall(r"release (v\d)", evidence(incident)["deploy"]) == ["v2", "v3", "v4"]
 
 
 def test_flow_with_a_countdown_was_steady_although_its_sends_end_before_its_starts():
@@ -239,11 +261,10 @@ def test_shortened_and_nested_arguments_are_split():
     }
 
 
-def test_secrets_and_the_values_in_dead_letters_are_not_quoted():
+def test_secrets_are_not_quoted():
     secret = find_trait([{"password.new": "'hush'"}] * 20, [{"password.new": "'b'"}] * 20, are_earlier=False)
-    tenant = find_shared_tenant([{"account": "'hush'", "format": "'csv'"}] * 20)
-    assert (secret.kind, tenant.summary) == ("value", "for one account")
-    assert "hush" not in repr((secret, tenant))
+    assert secret.kind == "value"
+    assert "hush" not in repr(secret)
 
 
 def evidence(incident):
@@ -304,7 +325,7 @@ def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sou
 
 
 @pytest.mark.parametrize(
-    ("verb", "about", "replayed_in", "is_blamed"),
+    ("verb", "about", "replayed_in", "is_shown"),
     [
         ("replay", "9 letters", ["default"] * 9, True),
         ("replay", "9 letters", ["typo"] * 9, False),
@@ -318,7 +339,7 @@ def test_only_what_happened_just_before_is_a_possible_trigger(system, age_s, sou
     ],
 )
 def test_operator_action_is_shown_only_if_it_may_have_reached_the_calls(
-    system, verb, about, replayed_in, is_blamed
+    system, verb, about, replayed_in, is_shown
 ):
     shop, now = shop_with(system, lambda _, bad: {"run_s": 0.1 + bad}), time.time()
     for number, queue in enumerate(replayed_in or ()):
@@ -327,7 +348,19 @@ def test_operator_action_is_shown_only_if_it_may_have_reached_the_calls(
     with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
         log.add_entry(AuditEntry(at=now - 110, who="root", via="cli", verb=verb, about=about, outcome="done"))
     (incident,) = shop.examine("task-changed").incidents
-    assert ("operator" in evidence(incident), "undo it" in incident.cause.fix) == (is_blamed, is_blamed)
+    assert ("operator" in evidence(incident)) == is_shown
+    assert incident.cause.fix.startswith("check the database")
+
+
+def test_queue_without_a_worker_is_not_linked_to_an_override(system):
+    shop = shop_with(system, lambda *_: {})
+    shop.send("bill", "default")
+    with closing(AuditLog(shop.plan.state, shop.plan.folder)) as log:
+        log.add_entry(
+            AuditEntry(at=time.time() - 5, who="root", via="cli", verb="limit", about="smtp", outcome="4")
+        )
+    (incident,) = shop.examine("queue-unread").incidents
+    assert "smtp" not in repr(incident)
 
 
 @pytest.mark.parametrize(

@@ -132,12 +132,13 @@ BACKFILL = change("surge", "x", busy_slots=2, level="advice")
 @pytest.mark.parametrize(
     ("cause", "symptom", "is_joined"),
     [
-        (BACKFILL, slower("y", 10), True),
-        (BACKFILL, slower("y", -60), False),
-        (BACKFILL, slower("y", workers=("w1",)), False),
-        (change("surge", "x", busy_slots=0.1), slower("y"), False),
-        (BACKFILL, change("failures", "y", quoted_error="HTTPError: 429"), True),
-        (BACKFILL, change("failures", "y", quoted_error="KeyError('timeout')"), False),
+        (BACKFILL, slower("y", 10), False),
+        (BACKFILL, change("failures", "y", quoted_error="HTTPError: 429"), False),
+        (
+            slower("x"),
+            change("failures", "y", quoted_error="TimeoutError('QueuePool limit')", since=900),
+            False,
+        ),
         (change("crashes", "x"), change("failures", "x", quoted_error="WorkerLostError()"), True),
         (change("crashes", "x"), change("failures", "x", quoted_error="KeyError()"), False),
         (change("failures", "x", quoted_error="ReadTimeout()"), slower("y"), True),
@@ -156,24 +157,12 @@ def test_changes_of_different_kinds_are_joined_only_with_evidence(cause, symptom
     assert [it.signal for each in related for it in each] == [symptom.signal] * is_joined
 
 
-def test_surge_that_slows_other_tasks_gets_no_more_slots():
-    (incident,) = join_findings(PLAN, [BACKFILL, slower("y")], {})
-    assert "do not add slots" in incident.cause.fix
-
-
-@pytest.mark.parametrize(("task", "ending"), [(BACKFILL.task, ", and is slower"), ("y", ", and y is slower")])
-def test_title_of_an_overload_names_each_task_once(task, ending):
-    harmed = slower(task, title=f"{task} is slower", change=ChangeDetails(phrase="is slower"))
-    (incident,) = join_findings(PLAN, [BACKFILL, harmed], {})
-    assert incident.title.endswith(ending)
-
-
-def test_tasks_that_hang_together_are_one_incident_that_names_the_call_before_them():
+def test_tasks_that_hang_together_are_one_incident():
     hangs = [
         finding("task-stuck", task, task=task, title=task, queues=("c",), age_s=running_s)
         for task, running_s in (("x", 100), ("y", 95), ("z", 900))
     ]
-    details = ChangeDetails(waiting="ready", preceded_by="migrate", preceding_call="id")
+    details = ChangeDetails(waiting="ready")
     first, second = join_findings(PLAN, [*hangs, *(change("drop", it, change=details) for it in "pqr")], {})
     assert (first.title, second.title) == ("x", "z")
     assert [each.task for each in first.symptoms] == ["y", "p"]
@@ -190,22 +179,9 @@ def test_detector_supersedes_the_rule_that_repeats_it():
     assert (incident.symptoms, [each.code for each in incident.superseded]) == ((), ["DOC-510"])
 
 
-def test_quick_calls_that_use_up_a_quota_are_blamed_instead_of_their_victim():
-    surge = change("surge", "backfill", level="advice", busy_slots=0.1, affected=300)
-    victim = change("failures", "checkout", quoted_error="HTTPError('429')", affected=50)
-    (incident,) = join_findings(PLAN, [victim, surge], {})
-    assert (incident.level, incident.cause.task) == ("trouble", "backfill")
-    assert incident.related[0].fix.startswith("resolve the cause first")
-
-
-STARVED = change("failures", "victim", quoted_error="TimeoutError('QueuePool limit reached')", affected=99)
-
-
 @pytest.mark.parametrize(
     ("cause", "victim"),
     [
-        (slower("cause"), STARVED),
-        (finding("task-stuck", "cause", task="cause"), STARVED),
         (slower("cause", change=ChangeDetails(cpus=1.8)), slower("victim", affected=99)),
         (finding("beat-none", "cause"), change("drop", "victim", change=ChangeDetails(schedule="tick"))),
         (finding("beat-twice", "cause"), change("surge", "victim", change=ChangeDetails(schedule="tick"))),
@@ -299,12 +275,6 @@ def test_every_rule_and_signal_has_an_impact():
         impact = rule.paragraphs[1]
         assert impact.endswith(".") and ". " not in impact, f"the impact of {rule.name} is not one sentence"
     assert set(_IMPACTS) == set(get_args(SignalName))
-
-
-def test_error_in_the_code_is_not_blamed_on_a_task_that_started_before_it():
-    details = ChangeDetails(error="ValueError", preceded_by="sync", preceding_call="id")
-    (incident,) = join_findings(PLAN, [change("failures", "charge", change=details)], {})
-    assert "sync" not in incident.title + incident.cause.message + incident.cause.fix
 
 
 def test_slow_import_is_not_the_cause_of_an_unread_queue(tmp_path):

@@ -1,4 +1,4 @@
-"""Finds what distinguishes the calls that a change affects from the other calls of their task.
+"""Finds what distinguishes failing calls from the other calls of their task, and duplicates and new results.
 
 It compares arguments as the history has them: as text, which may be shortened, and in which strings may be masked.
 """
@@ -25,7 +25,6 @@ _MAX_DEPTH = 3
 _TOKEN = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|[()\[\]{},]""")
 _ITEM = re.compile(r"'([A-Za-z_]\w{0,63})': (.+)", re.DOTALL)
 _MASKED_STRING = re.compile(r"'…(\d{1,7})'")
-_NUMBER = re.compile(r"-?\d{1,18}(\.\d+)?")
 _STRING, _SCALAR = "a string", "a scalar"
 _TYPES = {"'": _STRING, '"': _STRING, "[": "a list", "(": "a list", "{": "a dict"}
 
@@ -91,7 +90,7 @@ def find_trait(affected: Sequence[Call], others: Sequence[Call], *, are_earlier:
     # Size comes first, because a large argument pushes the later ones out of a shortened text.
     traits = (
         compare(name, ours, theirs, are_earlier)
-        for compare in (_compare_sizes, _compare_types, _compare_values, _compare_numbers)
+        for compare in (_compare_sizes, _compare_types, _compare_values)
         for name, (ours, theirs) in columns.items()
     )
     return next(filter(None, traits), None)
@@ -120,21 +119,6 @@ def _compare_sizes(name: str, ours: list[str], theirs: list[str], are_earlier: b
     least = max(min(3 * usual, 900), 1.2 * usual, 60)
     one, other = ([_size(text) >= least for text in each] for each in (ours, theirs))
     evidence = _contrast(one, other, are_earlier, f"argument {name} is larger than usual")
-    return Trait("size", "with larger arguments", evidence) if evidence else None
-
-
-def _compare_numbers(name: str, ours: list[str], theirs: list[str], are_earlier: bool) -> Trait | None:
-    if not all(map(_NUMBER.fullmatch, (*ours, *theirs))) or name.endswith("id"):
-        return None
-    numbers, usual = list(map(float, ours)), list(map(float, theirs))
-    # An id or a counter grows by itself.
-    steps = [(a < b) - (a > b) for a, b in zip(usual, usual[len(usual) // 2 :], strict=False)]
-    if median(usual) <= 0 or abs(sum(steps)) >= _MOST * len(steps):
-        return None
-    least = 3 * median(usual)
-    one, other = ([number >= least for number in each] for each in (numbers, usual))
-    having = f"argument {name} is about {median(numbers) / median(usual):.0f} times its usual value"
-    evidence = _contrast(one, other, are_earlier, having)
     return Trait("size", "with larger arguments", evidence) if evidence else None
 
 
@@ -199,37 +183,6 @@ def find_changed_result(results: Sequence[str], earlier: Sequence[str]) -> Trait
     one, other = ([it == text for it in each] for each in (results, earlier))
     evidence = _contrast(one, other, True, f"the result is {shown}")
     return Trait("result", "and returns a different result", evidence) if evidence else None
-
-
-def find_shared_tenant(letters: Sequence[Call]) -> Trait | None:
-    """Return the tenant argument that dead letters share. Their strings are not masked, so none is quoted."""
-    tenants = Counter(item for call in letters for item in call.items() if TENANT_LIKE.search(item[0]))
-    for (name, text), count in tenants.most_common():
-        if count >= max(MIN_CALLS, 0.9 * len(letters)) and _type_of(text) == _STRING:
-            evidence = f"{count} of its last {len(letters)} dead letters have the same {name}"
-            return Trait("value", f"for one {name}", evidence)
-    return None
-
-
-def find_retry_trait(retries: Sequence[Call], others: Sequence[Call]) -> Trait | None:
-    """Return the string argument that waiting retries share. It is not masked, so it is not quoted.
-
-    Args:
-        retries: The waiting calls that have already failed.
-        others: The other waiting calls of their task, some of which will fail too.
-    """
-    items = Counter(item for call in retries for item in call.items() if _type_of(item[1]) == _STRING)
-    shared = [item for item, count in items.items() if count >= max(MIN_CALLS, 0.9 * len(retries))]
-    for name, text in sorted(shared, key=lambda item: not TENANT_LIKE.search(item[0])):
-        evidence = f"{items[name, text]} of {len(retries)} waiting retries have the same argument {name}"
-        alike = sum(call.get(name) == text for call in others)
-        if len(others) < MIN_CALLS:
-            return Trait("value", "", evidence) if TENANT_LIKE.search(name) else None
-        # A value that no newer call has may be only a date or the id of a batch.
-        if alike <= len(others) / 2 and (alike or TENANT_LIKE.search(name)):
-            evidence += f", which {alike} of {len(others)} other waiting calls have"
-            return Trait("value", f"for one value of argument {name}", evidence)
-    return None
 
 
 def find_duplicates(recent: Sequence[Call], earlier: Sequence[Call]) -> Trait | None:

@@ -19,7 +19,6 @@ from celeriac.doctor.detection.affected_calls import (
     find_changed_result,
     find_duplicates,
     find_shared_key,
-    find_shared_tenant,
     find_trait,
     parse_call,
 )
@@ -28,15 +27,17 @@ from celeriac.doctor.explaining.error_kinds import classify_error, most_common_e
 from celeriac.doctor.explaining.unfinished_calls import BLOCKED, Fate, find_fate
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.plan import Plan
-from celeriac.records import DeadLetterStore, LetterFilter, RunEvent, RunFilter, RunRecord
-from celeriac.records.activity import COARSE, FINE, Activity, ActivityRow, ActivityStore
+from celeriac.records import RunEvent, RunFilter, RunRecord
+from celeriac.records.activity import FINE, Activity, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import PERIODS, StatsPeriod, StatsStore
 
 #: A running recorder stores the queue depths several times in this period.
 _RECORDER_PERIOD = StatsPeriod(60, 3)
-_MAX_LOOKUPS, _SAMPLE_SIZE, _MAX_LETTERS, _MAX_LINEAGES = 5, 200, 20, 10
+_MAX_LOOKUPS, _SAMPLE_SIZE, _MAX_LINEAGES = 5, 200, 10
+#: This many calls with the same fate explain a change of any size.
+_ENOUGH_CALLS = 20
 #: The uncertainty of an onset.
 _SETTLING_S = 30
 LONG_RUN_S = 30
@@ -47,15 +48,6 @@ _DEPLOY_S = 600
 #: A task that has paused this recently is sent in batches.
 _STEADY_S = 3600
 _MAX_ANCESTORS, _MIN_LOOP_ROUNDS = 15, 5
-#: A task that has started more often than this is routine, and a call of it near an onset is a coincidence.
-_MAX_RARE_STARTS = 3
-
-
-class Forerunner(NamedTuple):
-    """A call of a rare task that started just before other calls began to hang or slow down, and is still running."""
-
-    task: str
-    task_id: str
 
 
 class ExplainedChange(NamedTuple):
@@ -66,13 +58,14 @@ class ExplainedChange(NamedTuple):
         sender: The task that sends the calls of a surge, or that sent them before a drop.
         is_loop: Whether those calls descend from earlier calls of the same task.
         is_isolated: Whether a task has stopped while others continue, and without a deploy that may have retired it.
-        trait: What the arguments of the affected calls have in common.
+        trait: What the affected calls have in common.
         example: The id of an affected call.
         same_key_as: The id of a call whose key sets the affected calls apart.
         occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
         occupied_workers, occupying_ids: The workers that started those calls, and their ids, the oldest first.
         is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
-        failing_ids: The recent calls that have had a failed attempt.
+        failures_by_worker: The failed attempts since it began, within the last five minutes.
+        spared_workers: The live workers of its queues that have had none of those failures.
         rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
         former_queues: The queues that the task has left.
         lifetimes_s: The typical time from sending to expiry, before the change and now.
@@ -93,8 +86,8 @@ class ExplainedChange(NamedTuple):
     occupant: tuple[str, int] | None = None
     is_hanging: bool = False
     rate_limit: str = ""
-    forerunner: Forerunner | None = None
-    failing_ids: frozenset[str] = frozenset()
+    failures_by_worker: tuple[tuple[str, int], ...] = ()
+    spared_workers: tuple[str, ...] = ()
     former_queues: tuple[str, ...] = ()
     lifetimes_s: tuple[float | None, float | None] = (None, None)
     fate: Fate | None = None
@@ -132,8 +125,7 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
         for change in sorted(changes, key=lambda each: each.is_lead):
             explained = _with_lulls(plan, _with_activity(change, rows, now))
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
-                explained = _with_shared_tenant(plan, _with_runs(runs, explained))
-                explained = _with_long_runs(runs, explained, rows)
+                explained = _with_long_runs(runs, _with_runs(runs, explained), rows)
             found.append(explained)
     return found
 
@@ -166,16 +158,12 @@ def _with_lulls(plan: Plan, explained: ExplainedChange) -> ExplainedChange:
 
 
 def _with_activity(change: Change, rows: Sequence[ActivityRow], now: float) -> ExplainedChange:
+    if change.signal == "failures":
+        return ExplainedChange(change, failures_by_worker=_count_failures_by_worker(change, rows))
     if change.signal == "drop":
-        released = [row for row in rows if row.release]
-        before = {row.release for row in released if row.at < change.since - COARSE.interval_s}
-        at_onset = {row.release for row in released if abs(row.at - change.since) <= COARSE.interval_s}
-        new = at_onset - before
         is_isolated = _is_isolated(change, rows, now)
         recent_from = max(now - 60, change.since + FINE.interval_s)
         has_recent_starts = any(row.activity.started for row in rows if row.at >= recent_from)
-        if before and new:
-            change = replace(change, release=max(new))
         return ExplainedChange(change, is_isolated=is_isolated, is_total=not has_recent_starts)
     if change.signal not in ("surge", "wait"):
         return ExplainedChange(change)
@@ -190,6 +178,14 @@ def _with_activity(change: Change, rows: Sequence[ActivityRow], now: float) -> E
     return ExplainedChange(change)
 
 
+def _count_failures_by_worker(change: Change, rows: Sequence[ActivityRow]) -> tuple[tuple[str, int], ...]:
+    counts: Counter[str] = Counter()
+    for row in rows:
+        if row.task == change.task and row.worker and row.at + row.interval_s > change.since:
+            counts[row.worker] += row.activity.failed + row.activity.retried
+    return tuple((worker, count) for worker, count in counts.most_common() if count)
+
+
 def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
     releases = {row.release for row in rows if row.release and abs(row.at - drop.since) <= _DEPLOY_S}
     return len(releases) <= 1 and any(
@@ -200,19 +196,12 @@ def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
 def _with_long_runs(
     runs: RunStore, explained: ExplainedChange, rows: Sequence[ActivityRow]
 ) -> ExplainedChange:
-    """Add the running calls that hold the slots, and the call that may hold a lock or load a service."""
+    """Add the running calls that hold the slots."""
     change = explained.change
-    kind = classify_error(explained.error)
-    error_follows_load = kind is not None and kind.follows_load
-    is_contended = change.signal == "slower" or error_follows_load
-    if not is_contended and change.signal not in ("wait", "slots", "drop"):
+    if change.signal not in ("wait", "slots", "drop"):
         return explained
     long_runs = RunFilter(states=("running",), ran_s=LONG_RUN_S, seen_after=change.since - _DEPLOY_S)
     running = runs.find(long_runs, _SAMPLE_SIZE)
-    if is_contended:
-        if change.workers or change.release or explained.trait:
-            return explained
-        return explained._replace(forerunner=_find_forerunner(running, rows, change.since + FINE.interval_s))
     calls: defaultdict[str, list[RunRecord]] = defaultdict(list)
     for record in sorted(running, key=lambda each: each.outcome.started_at or 0):
         call = record.run.description
@@ -223,16 +212,11 @@ def _with_long_runs(
     hanging = {task for task in calls if _is_usually_short(_activity_of(task, rows))}
     task = max(calls, key=lambda it: (len(calls[it]), it in hanging))
     occupying = calls[task]
-    forerunner = None
-    if task in hanging:
-        first_at = occupying[0].outcome.started_at or 0
-        forerunner = _find_forerunner(running, rows, first_at)
     return explained._replace(
         occupant=(task, len(occupying)),
         occupied_workers=frozenset(each.outcome.worker for each in occupying),
         occupying_ids=tuple(each.run.task_id for each in occupying),
         is_hanging=task in hanging,
-        forerunner=forerunner,
     )
 
 
@@ -242,21 +226,6 @@ def _activity_of(task: str, rows: Sequence[ActivityRow]) -> Activity:
 
 def _is_usually_short(activity: Activity) -> bool:
     return activity.timed >= MIN_CALLS and activity.run_s / activity.timed < LONG_RUN_S / 10
-
-
-def _find_forerunner(
-    running: Sequence[RunRecord], rows: Sequence[ActivityRow], onset: float
-) -> Forerunner | None:
-    candidates = {
-        record.run.description.task: record.run.task_id
-        for record in sorted(running, key=lambda each: -(each.outcome.started_at or 0))
-        if 0 <= onset - (record.outcome.started_at or 0) <= 2 * _SETTLING_S
-    }
-    # A rare task that started later may itself be waiting for the first one.
-    for task, task_id in reversed(candidates.items()):
-        if task and _activity_of(task, rows).started <= _MAX_RARE_STARTS:
-            return Forerunner(task, task_id)
-    return None
 
 
 def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
@@ -273,61 +242,57 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
         return explained._replace(lifetimes_s=(_lifetime_s(earlier), _lifetime_s(recent)))
     if change.signal == "surge":
         return _with_source_of_surge(runs, explained, recent, earlier)
-    return _with_affected_calls(runs, explained, recent, earlier)
+    if change.signal in ("failures", "crashes"):
+        return _with_failed_calls(runs, explained, recent, earlier)
+    affected = [each for each in recent if _is_affected(change, each)]
+    trait = None
+    if change.signal == "faster":
+        trait = find_changed_result(_results(affected), _results(earlier))
+    return explained._replace(trait=trait, example=affected[0].run.task_id if affected else None)
 
 
 def _with_source_of_surge(
     runs: RunStore, explained: ExplainedChange, recent: list[RunRecord], earlier: list[RunRecord]
 ) -> ExplainedChange:
-    """Add the sender of the additional calls, and what they have in common."""
+    """Add the sender of the additional calls, and whether they are duplicates."""
     sender, is_loop = _trace_senders(runs, recent)
     if is_loop:
-        return explained._replace(sender=sender, is_loop=is_loop, trait=None)
-    calls = _calls(recent)
-    usual = _calls(earlier)
-    trait = (
-        find_duplicates(calls, usual)
-        or find_duplicates(_dated_calls(recent), _dated_calls(earlier))
-        or find_trait(calls, usual, are_earlier=True)
-    )
-    explained = explained._replace(sender=sender, is_loop=is_loop, trait=trait)
-    return _with_shared_key(runs, explained, recent, earlier, are_earlier=True)
+        return explained._replace(sender=sender, is_loop=True)
+    trait = find_duplicates(_calls(recent), _calls(earlier))
+    if trait is None:
+        trait = find_duplicates(_dated_calls(recent), _dated_calls(earlier))
+    return explained._replace(sender=sender, trait=trait)
 
 
-def _with_affected_calls(
+def _with_failed_calls(
     runs: RunStore, explained: ExplainedChange, recent: list[RunRecord], earlier: list[RunRecord]
 ) -> ExplainedChange:
-    """Add what distinguishes the calls that a change affects from the other calls."""
+    """Add the error of the calls that fail or crash, and what distinguishes them from the other calls."""
     change = explained.change
     affected = [each for each in recent if _is_affected(change, each)]
     if change.signal == "failures" and change.is_permanent and len(affected) < MIN_CALLS:
         # Other calls can push a few failures out of the sample.
         failed = RunFilter(task=change.task, states=("failed", "dead"), seen_after=change.since)
         affected = [each for each in runs.find(failed, _SAMPLE_SIZE) if _is_affected(change, each)]
-    spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
-    calls = _calls(affected)
-    trait = find_trait(calls, _calls(spared), are_earlier=False)
-    if trait is None and len(spared) < len(affected):
-        trait = find_trait(calls, _calls(earlier), are_earlier=True)
     if change.signal == "crashes":  # A message that is given back also counts as a crash.
         explained = _with_fate(explained, affected)
-    if trait is None and change.signal == "faster":
-        trait = find_changed_result(_results(affected), _results(earlier))
-    if change.signal in ("failures", "crashes") and (error := most_common_error(affected, earlier)):
+    if error := most_common_error(affected, earlier):
         error_name = error.name or change.recent.error
         named = replace(change, recent=replace(change.recent, error=error_name))
         explained = explained._replace(change=named, error=error.text)
-    explained = explained._replace(
-        trait=trait,
-        example=affected[0].run.task_id if affected else None,
-        failing_ids=frozenset(each.run.task_id for each in affected if change.signal == "failures"),
-    )
-    if len(spared) < MIN_CALLS:
-        return _with_shared_key(runs, explained, affected, earlier, are_earlier=True)
-    return _with_shared_key(runs, explained, affected, spared, are_earlier=False)
+    explained = explained._replace(example=affected[0].run.task_id if affected else None)
+
+    spared = [each for each in recent if each.outcome.state == "succeeded" and not _is_affected(change, each)]
+    if len(spared) >= MIN_CALLS:
+        return _with_trait(runs, explained, affected, spared, are_earlier=False)
+    # Any new argument differs from the earlier calls. That shows nothing if the code or a service has changed too.
+    kind = classify_error(explained.error)
+    if change.release or (kind is not None and not kind.follows_arguments):
+        return explained
+    return _with_trait(runs, explained, affected, earlier, are_earlier=True)
 
 
-def _with_shared_key(
+def _with_trait(
     runs: RunStore,
     explained: ExplainedChange,
     affected: Sequence[RunRecord],
@@ -335,7 +300,8 @@ def _with_shared_key(
     *,
     are_earlier: bool,
 ) -> ExplainedChange:
-    """Compare the digests of the calls' keys, which tell customers apart even if their arguments are masked."""
+    """Compare the calls' arguments, and the digests of their keys, which differ even if the arguments are masked."""
+    trait = find_trait(_calls(affected), _calls(others), are_earlier=are_earlier)
     digests = runs.key_digests([each.run.task_id for each in (*affected, *others)])
     ours, theirs = (
         {it.run.task_id: digests[it.run.task_id] for it in each if it.run.task_id in digests}
@@ -343,35 +309,10 @@ def _with_shared_key(
     )
     found = find_shared_key(ours, list(theirs.values()), are_earlier=are_earlier)
     if found is None:
-        return explained
-    trait = explained.trait
+        return explained._replace(trait=trait)
     # Of a masked value, only the length is known, which other customers can share.
     is_clearer = trait is not None and (trait.kind != "value" or trait.value)
     return explained._replace(same_key_as=found[0], trait=trait if is_clearer else found[1])
-
-
-def may_hide_tenant(plan: Plan, explained: ExplainedChange) -> bool:
-    """Return whether a task fails in part, and a string that the history has masked may set those calls apart."""
-    change, trait = explained.change, explained.trait
-    is_partial = change.signal == "failures" and change.after < 0.8 and not (change.workers or change.release)
-    is_explained = trait is not None and (trait.kind != "value" or trait.value)
-    return (
-        is_partial and not is_explained and plan.records is not None and plan.records.arguments == "redacted"
-    )
-
-
-def _with_shared_tenant(plan: Plan, explained: ExplainedChange) -> ExplainedChange:
-    """Look at the dead letters of a task that fails in part, because the history may have masked its strings."""
-    change, trait = explained.change, explained.trait
-    if not may_hide_tenant(plan, explained):
-        return explained
-    with closing(DeadLetterStore(plan.state, plan.folder)) as store:
-        letters = store.find(LetterFilter(task=change.task, died_after=change.since), limit=_MAX_LETTERS)
-    calls = [parse_call(str(it.headers.get("argsrepr")), str(it.headers.get("kwargsrepr"))) for it in letters]
-    tenant = find_shared_tenant(calls)
-    if tenant and not trait:  # The calls that succeed may have that tenant too, so the title makes no claim.
-        tenant = tenant._replace(summary="")
-    return explained._replace(trait=tenant or trait)
 
 
 def _calls(records: Sequence[RunRecord]) -> list[Call]:
@@ -407,7 +348,7 @@ def _is_affected(change: Change, record: RunRecord) -> bool:
 
 def _with_fate(explained: ExplainedChange, recent: Sequence[RunRecord]) -> ExplainedChange:
     change = explained.change
-    found = find_fate(recent, change.since, max(MIN_CALLS, min(change.affected / 3, _MAX_LETTERS)))
+    found = find_fate(recent, change.since, max(MIN_CALLS, min(change.affected / 3, _ENOUGH_CALLS)))
     if found is None:
         return explained
     fate, records = found

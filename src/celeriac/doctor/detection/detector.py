@@ -48,6 +48,8 @@ MIN_DURATION_S = 30
 _CURRENT_S = 300
 #: After this long, a new volume of calls is the normal one.
 _VOLUME_SETTLES_S = 1800
+#: Fewer minutes of records do not show whether a rise in a task's calls is unusual.
+_MIN_VOLUME_HISTORY_S = 1800
 #: Events reach the records with a delay, so the newest counts are incomplete.
 _DELAY_S = 5
 #: An earlier incident makes a baseline look irregular. It must not hide the next one.
@@ -59,6 +61,8 @@ _MIN_STREAK = 4
 _RECOVERY_SCORE = 16.0
 #: Fewer intervals do not show whether a rate is usual.
 _MIN_RATE_INTERVALS = 3
+#: Fewer attempts say nothing about a release.
+_MIN_RELEASE_ATTEMPTS = 5
 #: Waits begin to grow about this long after their cause, which is compared with the period before that.
 _BACKLOG_LAG_S, _BACKLOG_BASELINE_S = 30, 600
 #: During a backlog, a worker that is silent for this long has left, or is busy with long tasks.
@@ -79,7 +83,8 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         workers: The workers on which it is concentrated, if there are others without it. `before` is then the value
             on those others.
         has_new_workers: Whether those workers joined the others when it began.
-        release: The release with which it began, if any.
+        release: The release that has had it from its first calls, if no earlier release has it.
+        history_s: How much recorded time precedes it.
         is_tail: Whether only some calls are slower. The times are then arithmetic means.
         steady_s: For how long the task had been sent continually, from the first activity until the change, or 0.
         backlog_queues: If it is reported only because of a backlog, the queues that would have it.
@@ -99,6 +104,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     workers: tuple[str, ...] = ()
     has_new_workers: bool = False
     release: str | None = None
+    history_s: float = 0.0
     is_tail: bool = False
     steady_s: float = 0.0
     backlog_queues: tuple[str, ...] = ()
@@ -164,7 +170,12 @@ def detect_changes(rows: Sequence[ActivityRow], now: float, *, with_leads: bool 
                 changes[cause.task, cause.signal] = replace(
                     cause, backlog_queues=wait.queues, is_lead=wait.is_lead, steady_s=wait.steady_s
                 )
-    found = (change for change in changes.values() if with_leads or not change.is_lead)
+    recorded_from = min(timeline, default=now)
+    found = (
+        replace(change, history_s=change.since - recorded_from)
+        for change in changes.values()
+        if with_leads or not change.is_lead
+    )
     return sorted(found, key=lambda change: (-change.affected, change.task))
 
 
@@ -252,9 +263,11 @@ def _confirm_surge(shift: _Shift, rows: Sequence[ActivityRow], sends: Sequence[_
     shift = shift._replace(after=after)
     change = _describe(SURGE, shift, rows)
     busy = [at for at, sample in present if _resembles_present(shift, sample)]
-    # One burst is worth reporting only if it does harm.
     is_burst = busy[-1] - busy[0] < MIN_DURATION_S
-    return replace(change, is_lead=True, backlog_queues=change.queues) if is_burst else change
+    may_be_usual = Sample.pooled(baseline).size < _MIN_VOLUME_HISTORY_S
+    if is_burst or may_be_usual:  # These are worth reporting only if they do harm.
+        return replace(change, is_lead=True, backlog_queues=change.queues)
+    return change
 
 
 def _has_precedent(baseline: Sequence[Sample], surge: Sample) -> bool:
@@ -521,20 +534,20 @@ def _split_off_broken(samples: Sequence[Sample]) -> list[_Split]:
 
 
 def _new_release(signal: Signal, shift: _Shift, rows: Sequence[ActivityRow]) -> str | None:
-    """Return the release that first ran the task when the shift began, if the others have not shifted."""
+    """Return the oldest release that has the shift, if it began with that release's first calls."""
+    if signal.kind == "rate" or signal.name == "wait":  # Senders and restarts cause these too.
+        return None
     releases = group_by((row for row in rows if row.release), attrgetter("release"))
     first_seen = {name: min(row.at for row in own) for name, own in releases.items()}
-    for name in sorted(first_seen, key=first_seen.__getitem__)[1:]:
-        if abs(shift.since - first_seen[name]) > COARSE.interval_s:
+    for position, name in enumerate(sorted(first_seen, key=first_seen.__getitem__)):
+        own = releases[name]
+        after = signal.measure(_total(row for row in own if row.at >= shift.since), 0)
+        if after.size < _MIN_RELEASE_ATTEMPTS or not _resembles_present(shift, after):
             continue
-        earlier = (
-            row
-            for row in rows
-            if row.at >= shift.since and first_seen.get(row.release, first_seen[name]) < first_seen[name]
-        )
-        others = signal.measure(_total(earlier), 0)
-        if others.size < 5 or not _resembles_present(shift, others):
-            return name
+        before = signal.measure(_total(row for row in own if row.at < shift.since - FINE.interval_s), 0)
+        was_healthy = before.size >= _MIN_RELEASE_ATTEMPTS and not _resembles_present(shift, before)
+        is_new = position > 0 and abs(shift.since - first_seen[name]) <= COARSE.interval_s
+        return name if is_new and not was_healthy else None
     return None
 
 

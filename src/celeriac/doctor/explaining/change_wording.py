@@ -35,10 +35,10 @@ _MUCH_SLOWER = 5.0
 RUNAWAY_PER_S = 2.0
 _TRAIT_FIXES = {
     "value": "see whose calls these are, and what has changed in their data or account",
-    "shape": "find the sender that has changed this argument, and roll it back or make the task accept both forms",
+    "shape": "check whether a sender has changed this argument, and whether the task accepts both forms",
     "size": "find the sender that passes more data, and split the work into smaller calls",
-    "result": "find the setting or the hidden error that makes it return early; then run the affected calls again",
-    "duplicates": "look for a second sender or scheduler, or one that retries, and make the task unique",
+    "result": "check whether a setting or a hidden error makes it return early",
+    "duplicates": "unless the repeats are intended, look for a second sender or scheduler, or one that retries",
 }
 _IMPACTS = {
     "failures": "Calls are failing, and become dead letters unless a retry succeeds.",
@@ -100,7 +100,7 @@ def _account_of_workers(change: Change, elapsed: str, idle: Sequence[str]) -> _A
 def _account_of_slots(explained: ExplainedChange, elapsed: str) -> _Account:
     change = explained.change
     account = _Account(
-        "has fewer working slots" + (f" since release {change.release}" if change.release else ""),
+        "has fewer working slots",
         f"for {elapsed}, an average of {change.after:.1f} slots have been busy despite a backlog, "
         f"although the earlier load kept {change.before:.1f} busy",
         "restore the pool's concurrency if it was lowered; otherwise look for time lost between tasks, "
@@ -144,7 +144,7 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
         return account._replace(
             title=f'has moved to queue "{format_short_name_list(change.queues)}"',
             message=f"{account.message} on this queue; it used to run on {former}",
-            fix=f"route it back to {former}, or give its new queue the slots for it",
+            fix=f"if the new route is intended, give its queue the slots for it; otherwise route it back to {former}",
             suggests_pause=False,
             suggests_slots=True,
         )
@@ -153,10 +153,8 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
     fix = _TRAIT_FIXES[trait.kind]
     if change.signal in ("failures", "crashes"):
         fix = f"{fix}; {account.fix}"
-    elif trait.kind == "value" and change.signal != "faster":
-        fix += f"; {_KEY_FIX}"
     return account._replace(
-        title=f"{account.title} {trait.summary}".rstrip(),
+        title=f"{account.title} {trait.summary}",
         message=f"{account.message}; {trait.evidence}",
         fix=fix,
         is_trouble=account.is_trouble or trait.kind == "result",
@@ -164,6 +162,25 @@ def _with_evidence(account: _Account, explained: ExplainedChange) -> _Account:
         suggests_pause=account.suggests_pause and trait.kind != "value",
         suggests_slots=False,
     )
+
+
+def _with_failing_workers(account: _Account, explained: ExplainedChange) -> _Account:
+    """List the workers on which the failures happened, if a comparison has not singled any out."""
+    change, failing = explained.change, explained.failures_by_worker
+    if change.workers or not failing:
+        return account
+    counts = format_short_name_list([f"{worker} ({count})" for worker, count in failing])
+    message = f"{account.message}; the recent failures were on {counts}"
+    if not explained.spared_workers:
+        return account._replace(message=message)
+    account = account._replace(
+        message=f"{message}, and none on {format_short_name_list(explained.spared_workers)}"
+    )
+    if len(failing) > 1 or not account.suggests_pause:
+        return account
+    worker, _ = failing[0]
+    fix = f"compare {worker} with the other workers, because one that fails quickly takes most of the calls"
+    return account._replace(fix=f"{fix}; {account.fix}", suggests_pause=False)
 
 
 def _fix_for_workers(explained: ExplainedChange, workers: str) -> str:
@@ -212,7 +229,8 @@ def describe_change(
     elif explained.rate_limit:
         account = _account_of_rate_limit(explained)
     else:
-        account = _with_evidence(_account_of(explained), explained)
+        account = _with_failing_workers(_account_of(explained), explained)
+        account = _with_evidence(account, explained)
         if waiting and not explained.fate:
             account = _with_waiting_calls(account, explained, waiting)
     signal = "throttled" if explained.rate_limit else change.signal
@@ -269,7 +287,7 @@ def describe_change(
 def _remedies_of(explained: ExplainedChange, idle: Sequence[str]) -> tuple[Remedy, ...]:
     if idle:
         return (Remedy("recycle-worker", idle[0]),)
-    if explained.occupant and not explained.rate_limit:
+    if explained.is_hanging and not explained.rate_limit:
         return tuple(Remedy("terminate", task_id) for task_id in explained.occupying_ids[:1])
     return ()
 
@@ -293,7 +311,7 @@ def _query_of(explained: ExplainedChange, waiting: Sequence[PendingTask]) -> Cal
 
 
 def _details_of(explained: ExplainedChange, now: float, waiting: Sequence[PendingTask]) -> ChangeDetails:
-    change, forerunner = explained.change, explained.forerunner
+    change = explained.change
     return ChangeDetails(
         now=round_to_ms(change.after),
         release=change.release,
@@ -304,8 +322,6 @@ def _details_of(explained: ExplainedChange, now: float, waiting: Sequence[Pendin
         schedule=explained.schedule,
         example=explained.example,
         waiting=waiting[0].state if waiting else "",
-        preceded_by=forerunner.task if forerunner else "",
-        preceding_call=forerunner.task_id if forerunner else "",
     )
 
 
@@ -337,7 +353,8 @@ def _with_place(finding: Finding, explained: ExplainedChange) -> Finding:
         return replace(
             finding,
             title=f"{finding.title} since release {change.release}",
-            fix=f"roll back the release unless this is intended; if you keep it, {finding.fix}",
+            fix=f"see what release {change.release} changed, and roll it back if that is the cause; "
+            f"otherwise {finding.fix}",
         )
     if not change.workers:
         return finding
@@ -423,7 +440,9 @@ def _with_waiting_calls(drop: _Account, explained: ExplainedChange, calls: Seque
 def _compared(change: Change, value: str) -> str:
     if change.workers:
         return f" on {format_short_name_list(change.workers)}, compared with {value} on the other workers"
-    return "" if change.before is None else f", compared with {value} before"
+    if change.before is None:
+        return ""
+    return f", compared with {value} in the {format_elapsed_seconds(change.history_s)} before"
 
 
 def _account_of_expiries(explained: ExplainedChange) -> _Account:
@@ -552,18 +571,19 @@ def _account_of_volume(explained: ExplainedChange) -> _Account:
         return _Account(
             "keeps sending itself",
             f"{message}; each call comes from an earlier one{route}",
-            "give the loop a condition that ends it, and cancel the waiting calls",
+            "unless it is polling or paging, give the loop a condition that ends it",
             change.after >= RUNAWAY_PER_S,
             True,
         )
     # The extra calls of a scheduled task may come from anywhere.
     sender, is_flood = caller or "", change.after >= 4 * (change.before or 0)
-    fix = f"check {sender or 'the process that sends it'}; "
-    fix += "if the calls are expected, add slots, or give the task a limit or its own queue"
+    fix = (
+        f"check {sender or 'the process that sends it'}; if the calls are expected, give the task a limit or its "
+        "own queue, or add slots if the services that it uses can take more"
+    )
     return _Account(
         "is being sent much more often" if is_flood else "is being sent more often",
         message + (f"; it is sent by {sender}" if sender else ""),
         fix,
-        suggests_pause=is_flood,
         suggests_slots=True,
     )

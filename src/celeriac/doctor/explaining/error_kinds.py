@@ -14,23 +14,20 @@ from celeriac.units import truncate
 
 
 class ErrorKind(NamedTuple):
-    """A kind of error. `follows_load` says whether more calls can cause it."""
+    """A kind of error, and whether more calls or a call's arguments can cause it."""
 
     pattern: str
     fix: str
     follows_load: bool = False
+    follows_arguments: bool = False
 
 
 CRASH = ErrorKind(
     r"WorkerLost|MemoryError",
     "look in the logs of the workers and the kernel for memory kills and segmentation faults",
+    follows_arguments=True,
 )
 STORAGE = ErrorKind(r"no space left|disk (quota|full)|read-only file system", "free or repair the disk")
-QUOTA = ErrorKind(
-    r"\b429\b|rate.?limit|too.?many.?requests|throttl|quota",
-    "give the task a rate within the quota of the service that it calls",
-    follows_load=True,
-)
 CONTENTION = ErrorKind(
     r"too many (connections|clients)|connection slots|pool.{0,20}(limit|exhausted|timeout)"
     r"|deadlock|\block.{0,6}timeout|is locked|(acquire|obtain).{0,10}lock",
@@ -45,6 +42,7 @@ _KINDS = (
     ErrorKind(
         r"^(\w+\.)*(Key|Type|Attribute|Index|Name|Import|ModuleNotFound|Validation)Error",
         "find which code or data has changed, starting from the traceback",
+        follows_arguments=True,
     ),
     ErrorKind(r"open files", "find what leaks files or sockets, and restart the workers"),
     ErrorKind(
@@ -52,7 +50,11 @@ _KINDS = (
         "find what makes it outlast its time limit, or raise that limit",
         follows_load=True,
     ),
-    QUOTA,
+    ErrorKind(
+        r"\b429\b|rate.?limit|too.?many.?requests|throttl|quota",
+        "give the task a rate within the quota of the service that it calls",
+        follows_load=True,
+    ),
     CONTENTION,
     ErrorKind(
         r"no such (table|column)|unknown column|undefined(table|column)|(column|relation) .{1,80} does not exist",

@@ -1,9 +1,8 @@
 """Collects what an engineer would look up for any incident, whichever rule has found it.
 
 That is what the workers have logged, what changed just before, where calls fail or wait, and what uses the slots.
-Each source is limited to the calls, queues and workers of the incident. Only `new work` and `same time` report mere
-coincidences, and say so. Evidence never creates an incident. Where it is more specific than the finding, it changes
-the fix.
+Each source is limited to the calls, queues and workers of the incident. Evidence never creates an incident. Where it is
+more specific than the finding, it changes the fix. An event that only happened at about the same time never does.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from celeriac.control.fleet.workers import list_running_and_reserved_tasks
 from celeriac.doctor.explaining.code_locations import SUBTASK_FIX, locate
 from celeriac.doctor.explaining.error_kinds import classify_error, describe_error, most_common_error
 from celeriac.doctor.finding import CallQuery, RuleDisabled, format_short_name_list
-from celeriac.doctor.incidents import Evidence, Incident, place_of
+from celeriac.doctor.incidents import Evidence, Incident
 from celeriac.doctor.muting import read_letter_groups
 from celeriac.doctor.readings.snapshot import LazyBackgroundReading, ReadingUnavailable, SystemSnapshot
 from celeriac.message.user_data import mask_user_data
@@ -39,6 +38,8 @@ from celeriac_probe import heartbeats
 _MAX_INCIDENTS, _MAX_CLUES, _MAX_STACKS, _SAMPLE_SIZE = 4, 2, 4, 100
 #: A possible trigger precedes an onset by at most this, or follows it by the uncertainty of the onset.
 _LEAD_S, _ONSET_ERROR_S = 90, 20
+#: A deploy takes minutes to reach every worker and sender.
+_DEPLOY_LEAD_S = 300
 #: A smaller replay is a reaction to an incident, and too little load to cause one.
 _MIN_REPLAYED_CALLS = 5
 #: In the first moments of the records, every task, worker and release is new.
@@ -59,13 +60,6 @@ _BLOCKING_EVENTS = {
     "breaker.blind": "Workers cannot check circuit breakers",
     "rabbitmq.blocked": "RabbitMQ is blocking publishers",
     "broker.trouble": "Workers have trouble using the broker",
-}
-#: The operator actions that can cause each kind of finding.
-_RISKY_VERBS = {
-    **dict.fromkeys((*_BACKLOGS, "capacity", "queue-unread"), ("scale", "drain", "limit", "move", "rebuild")),
-    **dict.fromkeys(("surge", "slower", "failures"), ("replay", "enqueue", "resume", "limit", "scale")),
-    "drop": ("pause", "purge", "limit", "move"),
-    "tasks-blocked": ("limit",),
 }
 
 
@@ -179,8 +173,8 @@ class _Inquiry:
     def _ago(self, at: float) -> str:
         return f"{format_elapsed_seconds(max(self._snapshot.now - at, 0))} ago"
 
-    def _is_near_onset(self, at: float) -> bool:
-        return self._onset is not None and -_ONSET_ERROR_S <= self._onset - at <= _LEAD_S
+    def _is_near_onset(self, at: float, lead_s: float = _LEAD_S) -> bool:
+        return self._onset is not None and -_ONSET_ERROR_S <= self._onset - at <= lead_s
 
     def _is_involved(self, worker: str) -> bool:
         if self._cause.signal and self._cause.task and self._cause.workers:
@@ -245,10 +239,7 @@ class _Inquiry:
             ):
                 action = truncate(sanitize_line(f"{entry.verb} {entry.about}"), 80)
                 outcome = truncate(sanitize_line(entry.outcome), 120)
-                fix = f'review the operator action "{action}", and undo it if it is the cause'
-                is_suspect = entry.verb in _RISKY_VERBS.get(self._kind, ())
-                text = f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})"
-                yield _Clue(text, fix if is_suspect else "", is_guess=True)
+                yield _Clue(f"{sanitize_line(entry.who)}, {self._ago(entry.at)}: {action} ({outcome})")
 
     def _may_have_reached(self, action: AuditEntry) -> bool:
         """Return False if an action was aimed at other calls, queues or workers than those of the incident."""
@@ -260,6 +251,11 @@ class _Inquiry:
             return len(replayed) >= _MIN_REPLAYED_CALLS
         if action.verb == "enqueue":
             return action.about in self._tasks
+        if action.verb in (
+            "limit",
+            "reset",
+        ):  # A limit applies to tasks, and never to a queue or its workers.
+            return bool(self._tasks)
         ours = {
             "task": self._tasks.__contains__,
             "queue": self._pool_queues.__contains__,
@@ -411,7 +407,7 @@ class _Inquiry:
                     f"{task} takes {share:.0%} of the workers' time, compared with {usual:.0%} before"
                 )
 
-    def _newcomers(self, field: str) -> dict[str, int]:
+    def _newcomers(self, field: str, lead_s: float) -> dict[str, int]:
         """Return the tasks or releases that first ran near the onset, with that time."""
         rows, first = self._task_rows(), dict[str, int]()
         for row in rows:
@@ -420,26 +416,15 @@ class _Inquiry:
         return {
             name: at
             for name, at in first.items()
-            if self._is_near_onset(at) and at >= rows[0].at + _WARM_UP_S
+            if self._is_near_onset(at, lead_s) and at >= rows[0].at + _WARM_UP_S
         }
 
     def _new_tasks(self) -> Iterator[_Clue]:
-        known = self._tasks | {each.change.preceded_by for each in self._findings}
-        new = {
-            task: at
-            for task, at in self._newcomers("task").items()
-            if task not in known and at <= self._since + FINE.interval_s
-        }
-        is_open = self._kind in ("failures", "slower", "faster", "task-stuck") and not any(
-            place_of(each) or each.change.preceded_by for each in self._findings
-        )
-        for task, at in new.items():
-            fix = f"check whether {task} has changed or used up something that these calls need"
-            yield _Clue(
-                f"{task} started {self._ago(at)}, about when this began, and had not run in the recent past",
-                fix if is_open and len(new) == 1 else "",
-                is_guess=True,
-            )
+        for task, at in self._newcomers("task", _LEAD_S).items():
+            if task not in self._tasks and at <= self._since + FINE.interval_s:
+                yield _Clue(
+                    f"{task} started {self._ago(at)}, about when this began, and had not run in the recent past"
+                )
 
     def _deploys(self) -> Iterator[_Clue]:
         own = {
@@ -447,9 +432,13 @@ class _Inquiry:
             for row in self._task_rows()
             if row.task in self._tasks or row.queue in self._pool_queues
         }
-        for release, at in self._newcomers("release").items():
-            if release in own and release != self._cause.change.release:
-                yield _Clue(f"release {release} first ran a task {self._ago(at)}, about when this began")
+        near = [
+            f"release {release} first ran a task {self._ago(at)}"
+            for release, at in self._newcomers("release", _DEPLOY_LEAD_S).items()
+            if release in own
+        ]
+        if near:
+            yield _Clue(f"{', '.join(near)}, and this began {self._ago(self._since)}")
 
     def _restarts(self) -> Iterator[_Clue]:
         rows, now = self._task_rows(), self._snapshot.now

@@ -9,12 +9,10 @@ from celery.utils.time import rate
 from msgspec.structs import replace
 
 from celeriac.control.broker import QueueReport
-from celeriac.doctor.detection.affected_calls import Trait, find_retry_trait, parse_call
-from celeriac.doctor.detection.changes import ExplainedChange, may_hide_tenant
+from celeriac.doctor.detection.changes import ExplainedChange
 from celeriac.doctor.detection.detector import Change
 from celeriac.doctor.explaining.change_wording import RUNAWAY_PER_S, describe_change
 from celeriac.doctor.finding import PATIENCE_S, Finding, RuleDisabled, rule
-from celeriac.doctor.incidents import can_overload
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
@@ -36,13 +34,12 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
 
     Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s.
 
-    The finding names the workers, the release or the arguments in which the change is concentrated. Longer waits are
-    traced to fewer workers or slots, more calls or slower calls. A task that exceeds `[alerts].failures` is reported
-    even if it always has. This needs `[records]`. See [what the detector reports](../how-to/doctor.md#changes).
+    The finding names a worker, a release or the arguments of failing calls only if the other calls do not have the
+    change. Longer waits are traced to fewer workers or slots, more calls or slower calls. A task that exceeds
+    `[alerts].failures` is reported even if it always has. This needs `[records]`. See
+    [what the detector reports](../how-to/doctor.md#changes).
     """
     changes = list(_with_live_evidence(snapshot))
-    findings = []
-    surges = []
     queues: Sequence[QueueReport] = ()
     if changes:
         with suppress(ReadingUnavailable):  # A change is worth reporting while the broker is down.
@@ -65,16 +62,7 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
                 finding = replace(finding, level="advice")
             if change.is_threshold:
                 finding = replace(finding, patience_s=PATIENCE_S)
-            findings.append(finding)
-        elif change.signal == "surge":
-            has_doubled = change.before is not None and change.after >= 2 * change.before
-            if has_doubled:
-                surges.append(describe_change(explained, snapshot.now))
-    yield from findings
-    # A rise that the workers keep up with can still be too much for a service.
-    for surge in surges:
-        if any(can_overload(surge, each) for each in findings):
-            yield surge
+            yield finding
 
 
 def _require_recorder(plan: Plan, changes: Sequence[ExplainedChange], queues: Sequence[QueueReport]) -> None:
@@ -92,10 +80,9 @@ def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
         with suppress(ReadingUnavailable):
             if change.signal in ("wait", "drop") and change.task not in throttled:
                 explained = recorded._replace(rate_limit=_binding_rate_limit(snapshot, change))
-            elif change.recent.retried and may_hide_tenant(snapshot.plan, recorded):
-                trait = _trait_of_retries(snapshot, recorded)
-                if trait and (trait.summary or recorded.trait is None):
-                    explained = recorded._replace(trait=trait)
+            elif recorded.failures_by_worker:
+                spared = _workers_of(snapshot, change) - dict(recorded.failures_by_worker).keys()
+                explained = recorded._replace(spared_workers=tuple(sorted(spared)))
         with suppress(ReadingUnavailable):
             schedules = snapshot.declared.result() if change.signal in ("surge", "drop") else ()
             explained = explained._replace(
@@ -114,7 +101,11 @@ def _without_dead_occupants(snapshot: SystemSnapshot) -> Iterator[ExplainedChang
         gone |= set(each.change.silent_workers) - _connected_workers(snapshot, each.change).keys()
     for each in changes:
         is_dead = each.occupied_workers and each.occupied_workers <= gone
-        yield each._replace(occupant=None, is_hanging=False, forerunner=None) if is_dead else each
+        yield each._replace(occupant=None, is_hanging=False) if is_dead else each
+
+
+def _workers_of(snapshot: SystemSnapshot, change: Change) -> set[str]:
+    return {each.name for each in snapshot.live_consumers() if set(each.queues) & set(change.queues)}
 
 
 def _binding_rate_limit(snapshot: SystemSnapshot, change: Change) -> str:
@@ -122,22 +113,12 @@ def _binding_rate_limit(snapshot: SystemSnapshot, change: Change) -> str:
     registered = snapshot.registered.result()
     if not any(tasks.get(change.task) for tasks in registered.values()):
         return ""
-    workers = {each.name for each in snapshot.live_consumers() if set(each.queues) & set(change.queues)}
+    workers = _workers_of(snapshot, change)
     limits = [registered.get(name, {}).get(change.task, "") for name in workers]
     rates = [rate(limit) for limit in limits]
     allowed = sum(rates) * (snapshot.now - change.since)
     is_binding = rates and all(rates) and change.recent.started >= 0.7 * allowed - len(workers)
     return min(limits, key=rate) if is_binding else ""
-
-
-def _trait_of_retries(snapshot: SystemSnapshot, explained: ExplainedChange) -> Trait | None:
-    calls = {
-        each.id: parse_call(each.described.args, each.described.kwargs)
-        for each in snapshot.waiting_tasks.result()
-        if each.task == explained.change.task and each.described
-    }
-    retries = [calls.pop(task_id) for task_id in explained.failing_ids if task_id in calls]
-    return find_retry_trait(retries, list(calls.values()))
 
 
 def _connected_workers(snapshot: SystemSnapshot, change: Change) -> dict[str, bool]:
