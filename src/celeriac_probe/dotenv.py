@@ -19,6 +19,8 @@ from pathlib import Path
 from shlex import quote
 from typing import NamedTuple, NoReturn
 
+#: The limit for a file, and for all the text that its references insert. Linux passes a program about 2 MiB in all.
+_MAX_BYTES = 1024 * 1024
 #: Byte-order marks. UTF-32 is tested first, because its mark begins with that of UTF-16.
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -42,8 +44,9 @@ _TYPOGRAPHIC_QUOTES = "“”„‘’‚«»"
 
 _ASSIGNMENT = re.compile(
     r"""[^\S\n]*(?:export[^\S\n]+)?(?P<name>[A-Za-z_][A-Za-z0-9_]*)[^\S\n]*=[^\S\n]*
-    (?:'(?P<single>[^']*)'|"(?P<double>(?:[^"\\]|\\.)*)"|(?!['"]|(?<=\s)\#)(?P<plain>[^\n]*?))
-    (?:[^\S\n]+\#[^\n]*)?[^\S\n]*(?:\n|\Z)""",
+    (?:'(?P<single>[^']*)'|"(?P<double>(?:[^"\\]|\\.)*)"
+    |(?!['"]|(?<=\s)\#)(?P<plain>(?:\S+|[^\S\n]+(?=[^\s\#]))*))
+    (?P<gap>[^\S\n]*+)(?P<comment>(?<=\s)\#[^\n]*)?(?:\n|\Z)""",
     re.VERBOSE | re.DOTALL,
 )
 _BLANK_OR_COMMENT = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
@@ -57,7 +60,13 @@ _SPECIAL = re.compile(
 )
 #: What a shell does not take literally outside quotes.
 _SHELL_SYNTAX = re.compile(r"""[\s;&|<>()'"]|(?:^|:)~""")
-_BRACED_REFERENCE = re.compile(r"""\$\{[^}'"]*\}""")
+_BRACED_REFERENCE = re.compile(r"""\$\{[^}'"]*\}?""")
+#: A `~` at the start of a default, or after a colon in it.
+_TILDE_IN_REFERENCE = re.compile(r"\$\{\w+:?[-+?]~|:~")
+_UNUSUAL_SPACE = re.compile(r"[^\S \t\n]")
+_BRACE_OR_LINE_BREAK = re.compile(r"(?<!\$)\{|\n")
+#: A value like `${NAME:-default}`, which stays the same if its line is read again.
+_SINGLE_REFERENCE = re.compile(r"\$\w+|\$\{\w+(?::?[-?](?:\$\{[^{}]*\}|[^{}])*)?\}")
 _MAX_NESTING = 20
 _BACKSLASH = "the shell and Compose treat its backslash differently"
 
@@ -119,7 +128,7 @@ def read(path: Path, environ: Mapping[str, str], *, warns: bool = True) -> dict[
         warns: Whether to print PLAN-411 for each value that another tool would read differently.
 
     Raises:
-        PlanError: PLAN-026 if the file cannot be read, or PLAN-027 if a line is not an assignment.
+        PlanError: PLAN-026 if the file cannot be read or is too large, or PLAN-027 if a line is not an assignment.
     """
     text = _read_text(path)
     variables = {variable.name: variable for variable in _parse(path, text, environ)}
@@ -148,7 +157,11 @@ def read_as_systemd(path: Path) -> dict[str, str]:
 
 def _read_text(path: Path) -> str:
     try:
-        return decode_file_bytes(path.read_bytes())
+        with path.open("rb") as file:
+            raw = file.read(_MAX_BYTES + 1)
+        if len(raw) > _MAX_BYTES:
+            _raise_too_large(str(path), "the file is larger than 1 MiB")
+        return decode_file_bytes(raw)
     except OSError as error:
         _raise_unreadable_file(path, None, error.strerror or str(error))
     except UnicodeDecodeError as error:
@@ -158,17 +171,23 @@ def _read_text(path: Path) -> str:
 def _parse(path: Path, text: str, environ: Mapping[str, str]) -> Iterator[_Variable]:
     found: dict[str, str] = {}
     at = 0
+    line = 1
+    room = _MAX_BYTES
     while at < len(text):
-        line = text.count("\n", 0, at) + 1
         if blank := _BLANK_OR_COMMENT.match(text, at):
             at = blank.end()
+            line += 1
             continue
         assignment = _ASSIGNMENT.match(text, at)
         if assignment is None:
             _raise_invalid_line(path, line, _invalid_line_reason(text[at:].partition("\n")[0]))
         name = assignment["name"]
-        reader = _ValueReader(assignment, found, environ)
-        value = reader.read()
+        reader = _ValueReader(assignment, found, environ, room)
+        try:
+            value = reader.read()
+        except OverflowError:
+            _raise_too_large(f"{path}:{line}", "its references expand to more than 1 MiB")
+        room = reader.room
         if char := find_unprintable_character(value, _UNPRINTABLE_ALLOWED_IN_VALUES):
             _raise_invalid_line(path, line, f"the value of {name} holds a {char}")
         if value[:1] in _TYPOGRAPHIC_QUOTES and value:
@@ -176,21 +195,28 @@ def _parse(path: Path, text: str, environ: Mapping[str, str]) -> Iterator[_Varia
         found[name] = value
         yield _Variable(name, value, line, reader.doubts)
         at = assignment.end()
+        line += assignment[0].count("\n")
 
 
 class _ValueReader:
-    """Expands the value of one assignment, and collects the reasons why another tool would read another value."""
+    """Expands the value of one assignment, and collects the reasons why another tool would read another value.
+
+    `room` is the number of characters that references may still insert. Beyond that, `read` raises `OverflowError`.
+    """
 
     def __init__(
-        self, assignment: re.Match[str], earlier: Mapping[str, str], environ: Mapping[str, str]
+        self, assignment: re.Match[str], earlier: Mapping[str, str], environ: Mapping[str, str], room: int
     ) -> None:
         self.doubts: list[str] = []
+        self.room = room
         self._assignment = assignment
         self._earlier = earlier
         self._environ = environ
         self._is_quoted = assignment["double"] is not None
         self._text = assignment["double"] or assignment["plain"] or ""
         self._position = 0
+        self._refers_to_itself = False
+        self._last_brace = self._text.rfind("}")
 
     def read(self) -> str:
         single = self._assignment["single"]
@@ -204,9 +230,22 @@ class _ValueReader:
             self.doubts.append("a shell allows no space around the =")
         if re.match(r"[^=]*=[^\S\n]+#", self._assignment[0]):
             self.doubts.append("Compose takes the comment after an empty value for the value")
-        if not self._is_quoted and _SHELL_SYNTAX.search(_BRACED_REFERENCE.sub("x", self._text)):
-            self.doubts.append("a shell interprets spaces, quotes and characters such as & and ~")
+        if self._refers_to_itself and not _SINGLE_REFERENCE.fullmatch(self._text):
+            self.doubts.append("it extends its own value, which Compose can do twice")
+        before_value = self._assignment[0].partition("=")[0]
+        if _UNUSUAL_SPACE.search(before_value + self._assignment["gap"]):
+            self.doubts.append("a shell does not skip an unusual space, such as a no-break space")
+        if self._assignment["plain"] is not None:
+            self._check_unquoted_value()
         return value
+
+    def _check_unquoted_value(self) -> None:
+        if _SHELL_SYNTAX.search(_BRACED_REFERENCE.sub("x", self._text)) or _TILDE_IN_REFERENCE.search(
+            self._text
+        ):
+            self.doubts.append("a shell interprets spaces, quotes and characters such as & and ~")
+        if self._assignment["comment"] and not self._assignment["gap"].endswith(" "):
+            self.doubts.append("Compose takes a comment for part of the value, unless a space precedes it")
 
     def _expand(self, depth: int) -> str:
         """Expand the text up to its end or, inside a reference, up to the closing brace."""
@@ -256,10 +295,14 @@ class _ValueReader:
         value = self._look_up(name)
         if operator == "}":
             return value or ""
-        if depth == _MAX_NESTING or "}" not in self._text[self._position :]:
+        if depth == _MAX_NESTING or self._position > self._last_brace:
             self.doubts.append("it has a reference that is not closed, or is nested too deeply")
             return reference[0]
         word = self._expand(depth + 1)
+        if _BRACE_OR_LINE_BREAK.search(self._text, reference.end(), self._position):
+            self.doubts.append(
+                "the shell and Compose end a default differently if it has a { or a line break"
+            )
         is_missing = value is None or (value == "" and operator.startswith(":"))
         if operator.endswith("+"):
             return "" if is_missing else word
@@ -271,9 +314,11 @@ class _ValueReader:
         return ""
 
     def _look_up(self, name: str) -> str | None:
-        if name not in self._earlier:
-            return self._environ.get(name)
-        value = self._earlier[name]
+        value = self._earlier.get(name, self._environ.get(name))
+        self._refers_to_itself |= name == self._assignment["name"]
+        self.room -= len(value or "")
+        if self.room < 0:
+            raise OverflowError
         if self._environ.get(name, value) != value:
             self.doubts.append(
                 f"Compose takes {name} from the environment, and a shell from the earlier line"
@@ -338,6 +383,17 @@ def _raise_unreadable_file(path: Path, line: int | None, reason: str) -> NoRetur
         f"the variables cannot be read: {reason}.",
         at=f"{path}:{line}" if line else str(path),
         fix="save the file as UTF-8, readable for this user",
+    )
+
+
+def _raise_too_large(at: str, reason: str) -> NoReturn:
+    from celeriac.errors import PlanError  # noqa: PLC0415
+
+    raise PlanError(
+        "PLAN-026",
+        f"the variables cannot be read: {reason}.",
+        at=at,
+        fix="keep a large value in a file of its own, and put that file's path in the variable",
     )
 
 

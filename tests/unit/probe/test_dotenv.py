@@ -99,6 +99,8 @@ ENVIRON = {"SET": "north", "EMPTY": ""}
         '"${SET:+yes} ${UNSET+yes} ${SET:?is needed}"',
         '"a \\"b\\" \\$c \\\\ $"',
         "'pa$$word'",
+        "${SHOP:-${SET}}",
+        "'a'\t# comment",
     ],
 )
 def test_value_without_a_warning_is_the_shells(tmp_path, capsys, value):
@@ -121,6 +123,12 @@ def test_value_without_a_warning_is_the_shells(tmp_path, capsys, value):
         ("${s3cret:-open", "${s3cret:-open"),
         (" # s3cret", ""),
         ("$SET", "south"),
+        ("s3cret\t# comment", "s3cret"),
+        ("s3cret\u00a0", "s3cret"),
+        ("${UNSET:-{s3cret}}", "{s3cret}"),
+        ('"${UNSET:-s3cret\nmore}"', "s3cret\nmore"),
+        ("${UNSET:-~}", "~"),
+        ("${SHOP}2", "2"),
     ],
 )
 def test_value_on_which_the_tools_differ_is_reported_without_its_text(tmp_path, capsys, written, value):
@@ -147,3 +155,31 @@ def test_systemd_joins_lines_and_expands_nothing(tmp_path):
         '; a comment\nA="one \\\n two"\nB=$A # kept\nexport C=1\nnonsense\nD = a\\\nb \nE=\'x\' "y"\n',
     )
     assert read_as_systemd(path) == {"A": "one  two", "B": "$A # kept", "D": "ab", "E": "xy"}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "#\n" * 500_000,
+        f"A=a{' ' * 1_000_000}b",
+        f"A='a'{' ' * 1_000_000}",
+        f"A={'${' * 100_000}",
+        f"A={'${B:-' * 100_000}",
+        f'A="{"a" * 1_000_000}"',
+    ],
+    ids=["lines", "spaces", "trailing", "braces", "defaults", "quoted"],
+)
+def test_file_near_the_size_limit_is_read(tmp_path, content):
+    """With quadratic parsing, most of these would take minutes or hours."""
+    path = saved(tmp_path, f"{content}\nSHOP=north\n")
+    assert read(path, {}, warns=False)["SHOP"] == read_as_systemd(path)["SHOP"] == "north"
+
+
+@pytest.mark.parametrize(
+    ("content", "reason"),
+    [(f"A={'a' * 2**20}", "larger than 1 MiB"), ("A=a\n" + "A=$A$A\n" * 60, "expand to more than 1 MiB")],
+    ids=["file", "references"],
+)
+def test_file_beyond_the_size_limit_is_refused(tmp_path, content, reason):
+    with pytest.raises(PlanError, match=f"PLAN-026.*{reason}"):
+        read(saved(tmp_path, content), {})
