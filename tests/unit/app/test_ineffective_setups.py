@@ -58,13 +58,14 @@ def test_exactly_the_handlers_that_were_not_called_are_reported(tmp_path, origin
         ({}, {}, ["PLAN-392"]),
         ({}, {"result_backend": "db+sqlite:///results.db"}, ["PLAN-392"]),
         ({}, {"result_backend": "django-cache"}, []),
+        ({}, {"result_backend": "rpc://"}, ["PLAN-425"]),
         ({}, {"result_expires": 0}, []),
         ({"beat": Beat(replicas=1)}, {}, []),
         ({"beat": Beat(replicas=0)}, {}, []),
         ({"schedules": {"tick": Schedule(task="shop.add", every="1m")}}, {}, []),
     ],
 )
-def test_results_that_only_beat_deletes_need_a_beat(tmp_path, keys, settings, expected):
+def test_results_that_pile_up_or_stay_pending_are_reported(tmp_path, keys, settings, expected):
     app = celeriac.create_app(Plan(folder=tmp_path, **keys), **{"result_backend": "django-db", **settings})
     assert [warning.code for warning in find_traps(app)] == expected
 

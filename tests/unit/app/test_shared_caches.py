@@ -50,3 +50,11 @@ def test_cache_of_any_flask_application_is_found(prefix, danger):
     site.config.clear()
     assert len(found) == 1
     assert danger in found[0]
+
+
+def test_aliases_of_one_database_get_one_warning(monkeypatch):
+    cache = {"BACKEND": REDIS_CACHE, "LOCATION": "redis://localhost:1/0"}
+    settings = SimpleNamespace(configured=True, CACHES={"default": cache, "pages": cache})
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+    [warning] = warnings("redis://localhost:1/0")
+    assert 'CACHES["default"]' in warning and 'CACHES["pages"]' in warning

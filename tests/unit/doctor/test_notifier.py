@@ -22,6 +22,7 @@ from celeriac.doctor.incidents import join_findings
 from celeriac.doctor.muting import mute_incident, read_mutes, unmute_incident
 from celeriac.doctor.notifying.delivery import deliver, describe_incident, describe_test, disarm_markup
 from celeriac.doctor.notifying.notifier import Notifier
+from celeriac.doctor.notifying.services import send_with_apprise
 from celeriac.doctor.notifying.tracking import IncidentTracker
 from celeriac.errors import AppError
 from celeriac.plan import Plan, Pool, Queue, check, list_plan_processes
@@ -468,6 +469,45 @@ def test_open_incident_is_exported(project):
 def test_plan_refuses_a_webhook_that_could_never_be_requested(url, is_valid):
     problems = check(Plan(name="shop", **SHOP, alerts=Alerts(notify=(url,))))
     assert [each.code for each in problems] == ([] if is_valid else ["PLAN-346"])
+
+
+@pytest.mark.parametrize(
+    ("url", "service"),
+    [
+        (
+            "https://prod-12.westus.logic.azure.com:443/workflows/a/triggers/manual/paths/invoke?sig=hush",
+            "Teams",
+        ),
+        (
+            "https://a.b.environment.api.powerplatform.com/powerautomate/automations/direct/workflows/hush",
+            "Teams",
+        ),
+        ("https://shop.webhook.office.com/webhookb2/hush", "Teams"),
+        ("https://discord.com/api/webhooks/1/hush", "Discord"),
+        ("https://canary.discordapp.com/api/v10/webhooks/1/hush?wait=true", "Discord"),
+        ("https://discord.com/api/webhooks/1/hush/slack?wait=true", None),
+        ("https://hooks.slack.com/services/hush", None),
+        ("https://discord.com.example.org/api/webhooks/1/hush", None),
+        ("discord://1/hush", None),
+    ],
+)
+def test_plan_warns_of_a_webhook_that_does_not_take_slacks_format(url, service):
+    problems = check(Plan(name="shop", **SHOP, alerts=Alerts(notify=(url,))))
+    assert [(each.code, each.severity) for each in problems] == [("PLAN-426", "warning")] * bool(service)
+    assert all(service in str(each) and "hush" not in str(each) for each in problems)
+
+
+def test_message_for_discord_is_shortened_and_keeps_its_link(monkeypatch):
+    sent = []
+
+    def record(_, body, title, *args, **options):
+        sent.append(f"{title}\r\n{body}")
+        return True
+
+    monkeypatch.setattr("apprise.Apprise.notify", record)
+    send_with_apprise(f"discord://{'1' * 24}/{'a' * 64}", "opened", "1", f"Title\n{'x' * 3000}\nlink")
+    assert len(sent[0]) <= 2000
+    assert sent[0].endswith("\nlink")
 
 
 def test_plan_has_a_notifier_only_on_request_and_hides_its_addresses():

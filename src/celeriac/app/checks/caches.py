@@ -34,18 +34,21 @@ class _Cache(NamedTuple):
 
 
 def find_caches_beside_stores(plan: Plan) -> Iterator[PlanError]:
-    """Yield a warning for each cache that shares a database with a store. The app must have been imported."""
+    """Yield a warning for the caches that share a database with a store. The app must have been imported."""
+    settings: dict[tuple[str, str], list[str]] = {}
     for cache in (*_find_django_caches(), *_find_flask_caches()):
         stores = [store.title for store in main_stores_of(plan) if cache.databases & _parse_urls(store.url)]
         if stores:
             shared = ", the ".join(dict.fromkeys(stores))
-            yield PlanError(
-                "PLAN-412",
-                f"the cache shares its Redis database with the {shared}, and {cache.danger}.",
-                at=cache.setting,
-                fix="give the cache another database, such as /1, or its own server",
-                severity="warning",
-            )
+            settings.setdefault((shared, cache.danger), []).append(cache.setting)
+    for (shared, danger), places in settings.items():
+        yield PlanError(
+            "PLAN-412",
+            f"the cache shares its Redis database with the {shared}, and {danger}.",
+            at=", ".join(places),
+            fix="give the cache another database, such as /1, or its own server",
+            severity="warning",
+        )
 
 
 def _find_django_caches() -> Iterator[_Cache]:

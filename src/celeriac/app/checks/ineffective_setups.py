@@ -24,6 +24,7 @@ _CLEANED_BY_BEAT = (
     "django_celery_results.backends.Database",
     "db+",
 )
+_RPC = ("rpc", "celery.backends.rpc")
 
 
 def find_traps(app: Celery) -> list[PlanError]:
@@ -31,6 +32,7 @@ def find_traps(app: Celery) -> list[PlanError]:
     return [
         *_find_late_handlers(app),
         *_find_unexpiring_results(app),
+        *_find_rpc_results(app),
         *_find_unsent_schedules(app),
         *find_unchecked_certificates(app),
         *_find_undeclared_limits(app),
@@ -69,6 +71,18 @@ def _find_unexpiring_results(app: Celery) -> Iterator[PlanError]:
             "result_expires has no effect, and the table keeps growing.",
             at=f"{plan.source or 'Plan'}, [beat]",
             fix="add [beat] with replicas = 1, or with replicas = 0 if a beat runs elsewhere",
+            severity="warning",
+        )
+
+
+def _find_rpc_results(app: Celery) -> Iterator[PlanError]:
+    if str(app.conf.result_backend).startswith(_RPC):
+        yield PlanError(
+            "PLAN-425",
+            "rpc:// delivers a result once, and only to the thread that sent the task. After a get(), ready() and "
+            "state can stay PENDING for other tasks, and a merged call gets no result.",
+            at="[celeriac].results, or the app's result_backend",
+            fix="keep results in Redis or PostgreSQL, or use disabled:// if nothing reads them",
             severity="warning",
         )
 

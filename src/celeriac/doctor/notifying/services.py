@@ -42,7 +42,8 @@ def send_with_apprise(url: str, event: Event, alert: str, text: str) -> None:
             _close_by_alias(service, alert, text)
             return
     title, _, body = text.partition("\n")
-    if options:
+    # Discord refuses a longer message. Other services get the whole text, unless their URL says otherwise.
+    if options or (service.secure_protocol == "discord" and service.overflow_mode == "upstream"):
         body = _fit_body(service, title, body)
     if not apprise.Apprise(service).notify(body, title, kind, body_format="text"):
         raise OSError(_UNSENT)
@@ -69,8 +70,8 @@ def _only_opens_alerts(service: Any) -> bool:
 def _fit_body(service: Any, title: str, body: str) -> str:
     """Shorten a body to the service's limit, but keep its last line, which is the link."""
     room = service.body_maxlen
-    if not service.title_maxlen:
-        room -= len(f"{title}\r\n")  # Apprise then puts the title into the body.
+    if not service.title_maxlen or service.overflow_amalgamate_title:
+        room -= len(f"{title}\r\n")  # The title then counts as part of the body.
     if len(body) <= room:
         return body
     start, _, link = body.rpartition("\n")

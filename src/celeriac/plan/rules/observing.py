@@ -25,6 +25,24 @@ RESERVED_ALERT_LABELS = (
 )  # fmt: skip
 _URL = LazyPattern(r"[A-Za-z0-9]+://\S+\Z")
 _HTTP_URL = LazyPattern(r"https?://([^\s/]*@)?([\w.-]+|\[[0-9a-f:.]+\])(:\d*)?([/?#][!-~]*)?\Z", re.I)
+#: The webhooks that do not take Slack's format, by service, and what to use instead. Discord's does with `/slack`.
+_OTHER_WEBHOOKS = {
+    "Teams": (
+        LazyPattern(
+            r"https?://[\w.-]+\.(logic\.azure\.(com|us|cn)|api\.powerplatform\.com)(:\d+)?/([^?#]*/)?workflows/"
+            r"|https?://([\w.-]+\.webhook|outlook)\.office(365)?\.com(:\d+)?/webhook",
+            re.I,
+        ),
+        "workflows://…",
+    ),
+    "Discord": (
+        LazyPattern(
+            r"https?://(\w+\.)?discord(app)?\.com(:\d+)?/api/(v\d+/)?webhooks/(?![^?#]*/slack/?([?#]|\Z))",
+            re.I,
+        ),
+        "discord://ID/TOKEN",
+    ),
+}
 _ADDRESS = LazyPattern(r"(https?://)?[^\s:{}]+(:\d+)?[^\s{}]*\Z")
 
 
@@ -32,6 +50,7 @@ def validate_observability_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid observability settings, and endpoints that are exposed without authentication."""
     _check_alert_labels_and_runbook_url(plan, report)
     _check_notification_addresses(plan, report)
+    _warn_of_webhooks_with_other_formats(plan, report)
     _check_broker_api_is_for_rabbitmq(plan, report, ("broker_api",), plan.broker_api)
     _check_flower_instances(plan, report)
     _check_metrics_tracing_and_log_files(plan, report)
@@ -203,6 +222,20 @@ def _check_notification_addresses(plan: Plan, report: ProblemReport) -> None:
                 f"{path[0]} has an address that is not a valid URL.",
                 fix=f'use a percent-encoded URL with a host, like "https://ops.example.com/celeriac"{other}',
             )
+
+
+def _warn_of_webhooks_with_other_formats(plan: Plan, report: ProblemReport) -> None:
+    for index, url in enumerate(plan.alerts.notify or ()):
+        for service, (pattern, apprise_url) in _OTHER_WEBHOOKS.items():
+            if pattern.match(url):
+                report.add(
+                    ("alerts", "notify", index),
+                    "PLAN-426",
+                    f"this address looks like a {service} webhook, but an HTTP address gets Slack's format. "
+                    "No message may appear, even if the test reports it as delivered.",
+                    fix=f'install celeriac[notify], and write the address as an Apprise URL, like "{apprise_url}"',
+                    severity="warning",
+                )
 
 
 def _check_alert_labels_and_runbook_url(plan: Plan, report: ProblemReport) -> None:
