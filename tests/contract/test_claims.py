@@ -167,10 +167,23 @@ def test_held_call_runs_after_a_failure_or_revocation(
     assert one.ran[-1] == (later, 2)
 
 
-def test_lost_message_is_resent_and_only_one_copy_runs(
+@pytest.mark.parametrize("rule", [JOIN, DROP, AGAIN])
+def test_a_task_that_only_seems_lost_runs_with_its_own_arguments(
+    tasks: Callable[[DuplicateCallRule], Tasks], rule: DuplicateCallRule
+) -> None:
+    one = tasks(rule)
+    first = one.call(1)
+    one.is_silent = True
+    second = one.call(2)
+    assert second != first
+    one.finish()
+    assert one.ran == [(first, 1), (second, 2)]
+
+
+def test_lost_message_is_replaced_and_only_one_copy_runs(
     tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
-    one = tasks(JOIN)
+    one = tasks(REPLACE)
     first = one.call(1)
     lost = one.broker.pop()
     one.is_silent = True
@@ -200,10 +213,10 @@ def test_newest_call_runs_last_when_a_slow_message_is_presumed_lost(
 def test_a_replacement_that_is_never_published_leaves_the_original_valid(
     tasks: Callable[[DuplicateCallRule], Tasks],
 ) -> None:
-    one = tasks(JOIN)
+    one = tasks(REPLACE)
     first = one.call(1)
     one.is_silent = True
-    assert one.ask("refused")[:3] == ("send", first, 1)
+    assert one.ask("refused")[:3] == ("hold", first, 1)
     one.claims.remove_unsent_claim(one.name, first)
     one.finish()
     assert one.ran == [(first, 1)]
@@ -230,10 +243,10 @@ def test_a_call_with_successors_never_has_its_message_replaced(
     assert one.ran == [(step, 1), (later, 2)]
 
 
-def test_next_call_publishes_for_a_sender_that_died(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
+def test_next_call_takes_the_claim_of_a_sender_that_died(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
     one = tasks(JOIN)
     assert one.ask("dead")[:3] == ("send", "dead", 0)
-    assert one.ask("other", timeout_s=0.2)[:3] == ("send", "dead", 1)
+    assert one.ask("other", timeout_s=0.2)[:3] == ("send", "other", 0)
 
 
 def test_redelivery_publishes_the_held_call_of_a_dead_worker(

@@ -19,7 +19,7 @@ from celeriac.coordination.permits import ORDERED_RUN, Permit
 from celeriac.errors import CoordinationError, NotNow, Unmet
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
-from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded, Suspension
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Cancelled, Superseded, Suspension
 from celeriac.flow.key_names import REASONS, PermitQueueSpec, digest_if_too_long
 from celeriac.flow.merging.unique import UniqueTaskCoordinator, duplicate_rule_from_policy
 from celeriac.flow.messages import (
@@ -155,7 +155,7 @@ class TaskRunLimitEnforcer:
         except Ignore as error:
             run.may_continue = isinstance(error, Superseded)
             self._postpone_release(run, after_run)
-            if is_unique and not isinstance(error, Superseded):
+            if is_unique and not isinstance(error, Superseded | Cancelled):
                 self._release_permits(run, None)
                 self._unique.end_claim_on_success(message)
             raise

@@ -138,16 +138,6 @@ def _duplicates(history: History, call: Call) -> list[Call]:
     ]
 
 
-def _has_taken_over(history: History, call: Call, earlier: Call) -> bool:
-    """Return whether a unique call has run under the id of an equal one, which was unconfirmed or seemed lost."""
-    seems_lost = call.sent_at > earlier.sent_at + _LATE_AFTER_S
-    is_in_doubt = any(
-        strike.store == "coordination" and strike.since <= call.sent_at for strike in history.strikes
-    )
-    is_namesake = earlier.number < call.number and earlier.id == call.id
-    return (is_in_doubt or seems_lost) and is_namesake and bool(call.runs) and not earlier.runs
-
-
 def _substitutes(history: History, call: Call) -> list[Call]:
     """Return the calls that the policy allows to run instead of this one."""
     if call.send.form in _NEVER_MERGED or call.send.client:
@@ -156,15 +146,12 @@ def _substitutes(history: History, call: Call) -> list[Call]:
     if history.scenario.has(*NEWEST_WINS):
         return [other for other in duplicates if other.number > call.number]
     if history.scenario.has("join", "drop"):
-        if successors := [other for other in duplicates if _has_taken_over(history, other, call)]:
-            return successors
         # After a fault, the claim of a finished run can take a while to be released.
         slack_s = inf if history.faults else _LATENCY_S
         return [
             other
             for other in duplicates
             if other.number < call.number
-            and not _has_taken_over(history, call, other)
             and not any(
                 run.outcome == "succeeded" and run.ended_at + slack_s < call.sent_at for run in other.runs
             )

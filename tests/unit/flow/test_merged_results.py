@@ -116,12 +116,11 @@ def test_encrypted_calls_of_one_send_move_to_another_task_together(make_shop: Ma
     assert [value_of(shop, result) for result in results] == [[3], [3]]
 
 
-@pytest.mark.parametrize("policy", ["again", "replace"])
 def test_a_message_that_was_presumed_lost_does_not_answer_for_its_replacement(
-    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, policy: str
+    make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 0.0)
-    shop, echo = open_shop(make_shop, policy, sending=Sending(spool=Spool()))
+    shop, echo = open_shop(make_shop, "replace", sending=Sending(spool=Spool()))
     echo.delay(1)
     with (
         patch.object(shop.flow.unique, "_may_claiming_task_be_lost", return_value=True),

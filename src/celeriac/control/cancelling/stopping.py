@@ -129,6 +129,7 @@ def _cancel_tasks_by_id(  # noqa: PLR0912 - each stage narrows the ids that the 
         flow = get_flow_control(app)
         if flow.coordination_store_exists():
             resumable = cancel_journals(flow.context, held)
+            flow.record_revoked(resumable)
         remaining = [task_id for task_id in remaining if task_id not in resumable]
         if not (withdrawn or resumable):
             raise unsupported_operation_error(

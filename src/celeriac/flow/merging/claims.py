@@ -228,6 +228,7 @@ class UniquenessClaimStore:
         *,
         has_ended: Callable[[UniquenessClaim], bool],
         may_be_lost: Callable[[UniquenessClaim], bool],
+        is_cancelled: Callable[[UniquenessClaim], bool] = lambda claim: False,
         is_own: Callable[[UniquenessClaim], bool] = lambda claim: False,
         timeout_s: float,
     ) -> DuplicateCallDecision:
@@ -236,6 +237,7 @@ class UniquenessClaimStore:
         Args:
             has_ended: Whether a claim's task has finished, or will not run.
             may_be_lost: Whether there has been no sign of a claim's task for a long time.
+            is_cancelled: Whether a claim's task has been cancelled. Unless it has ended, it must still clean up.
             is_own: Whether the caller itself is about to publish a claim's task.
             timeout_s: How long to wait for another sender to publish. A call must not join a task that is never sent.
         """
@@ -253,6 +255,8 @@ class UniquenessClaimStore:
                 return new_claim, DuplicateCallDecision("send", call.task_id)
             if call.is_exclusive:
                 return claim, DuplicateCallDecision("send", call.task_id)
+            if claim.ends_at and is_cancelled(claim):
+                return new_claim, DuplicateCallDecision("send", call.task_id)
             if claim.ends_at or is_own(claim):
                 return _resolve_duplicate_call(claim, rule, call, now)
             is_accepted = claim.is_sent or bool(claim.to_send)
@@ -260,15 +264,16 @@ class UniquenessClaimStore:
                 awaited != (claim.task_id, claim.issued) or time.monotonic() < give_up_at
             ):
                 return claim, DuplicateCallDecision("wait", claim.task_id, claim.issued)
-            is_over = not claim.to_send and has_ended(claim)
+            is_over = has_ended(claim)
             if is_accepted and not is_over and not may_be_lost(claim):
-                return _resolve_duplicate_call(claim, rule, call, now)
-            is_over = is_over or (claim.ran_before and rule.newest_wins)
+                return _resolve_duplicate_call(claim, rule, call, now, is_cancelled=is_cancelled(claim))
+            # A task that only seems lost may still arrive. It then runs too, unless the policy replaces it anyway.
+            is_over = is_over or not _is_replaceable(claim, rule)
             if claim.next_id in claim.held or (is_over and (claim.held or claim.to_send)):
                 return claim, DuplicateCallDecision("recover", claim.task_id)
-            if is_over or claim.is_exclusive:
+            if is_over:
                 return new_claim, DuplicateCallDecision("send", call.task_id)
-            return _issue_new_revision(replace(claim, due=now, has_begun=False), rule)
+            return _issue_new_revision(replace(claim, due=now))
 
         guess = None if self._seen.get(name, _ClaimVersion()).claim else _ClaimVersion()
         while (decision := self._update_claim_atomically(name, compute_claim_update, guess)).action == "wait":
@@ -573,21 +578,34 @@ def _is_vacant(claim: UniquenessClaim, rule: DuplicateCallRule) -> bool:
     return rule.ends_at_start and claim.has_begun and claim.is_sent and not claim.held
 
 
+def _is_replaceable(claim: UniquenessClaim, rule: DuplicateCallRule) -> bool:
+    """Return whether a new call's arguments may run under the id of a claim's task, instead of that task's own."""
+    return rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ran_before)
+
+
 def _resolve_duplicate_call(
-    claim: UniquenessClaim, rule: DuplicateCallRule, call: NewUniqueCall, now: float
+    claim: UniquenessClaim,
+    rule: DuplicateCallRule,
+    call: NewUniqueCall,
+    now: float,
+    *,
+    is_cancelled: bool = False,
 ) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     # A task that sends its own next run must not join itself.
     is_from_holder = call.parent_id == claim.task_id and not claim.ends_at
-    if rule.on_conflict in ("join", "drop") and not is_from_holder:
+    # The first call after a cancellation waits for the clean-up, and later calls are duplicates of that one.
+    existing_id = claim.next_id if is_cancelled else claim.task_id
+    is_duplicate = not is_cancelled or existing_id in claim.held
+    if rule.on_conflict in ("join", "drop") and is_duplicate and not is_from_holder:
         return claim, DuplicateCallDecision(
-            rule.on_conflict, claim.task_id if rule.on_conflict == "join" else call.task_id
+            rule.on_conflict, existing_id if rule.on_conflict == "join" else call.task_id
         )
     if call.task_id == claim.task_id:
         # A redelivered task has sent its link again. That is a copy of the claim's own call, and not a newer one.
         return claim, DuplicateCallDecision("send", call.task_id)
-    if rule.on_conflict == "replace" and not (claim.has_begun or claim.is_exclusive or claim.ran_before):
+    if _is_replaceable(claim, rule):
         if claim.has_countdown and not rule.quiet_s and max(call.due, now) < claim.due:
-            return _issue_new_revision(claim, rule)
+            return _issue_new_revision(claim)
         revision = claim.next_revision(claim.task_id)
         return claim, DuplicateCallDecision("hold", claim.task_id, revision, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
@@ -595,14 +613,10 @@ def _resolve_duplicate_call(
     return claim, DuplicateCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
 
 
-def _issue_new_revision(
-    claim: UniquenessClaim, rule: DuplicateCallRule
-) -> tuple[UniquenessClaim, DuplicateCallDecision]:
+def _issue_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     """Arrange for a call to be published as a new revision of the claim's task."""
     revision = claim.next_revision(claim.task_id)
-    return replace(claim, issued=revision), DuplicateCallDecision(
-        "hold" if rule.newest_wins else "send", claim.task_id, revision
-    )
+    return replace(claim, issued=revision), DuplicateCallDecision("hold", claim.task_id, revision)
 
 
 def _claim_with_current_revision(claim: UniquenessClaim, revision: int) -> UniquenessClaim:

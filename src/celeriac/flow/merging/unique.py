@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 
 from celery import states
 from celery.exceptions import Reject
@@ -54,6 +54,9 @@ _LOST_S = 3600.0
 #: How long a task waits for the store in order to end its claim.
 _END_TIMEOUT_S = 5.0
 _REVOKED_TTL = timedelta(days=1)
+#: The values of a cancelled task's marker. Earlier releases read both as `_REVOKED`.
+_REVOKED = b""
+_COMPENSATING = b"compensating"
 _CHUNK = 500
 
 
@@ -136,13 +139,17 @@ class UniqueTaskCoordinator:
             message.headers.get("parent_id"),
             message.due_at and message.due_at + offset_s,
         )
+        read_marker = cache(self._read_revoked_marker)
         while True:
             decision = self.claims.request_claim(
                 name,
                 rule,
                 call,
-                has_ended=lambda claim: self._has_claiming_task_ended(name, claim),
+                has_ended=lambda claim: self._has_claiming_task_ended(
+                    name, claim, read_marker(claim.task_id)
+                ),
                 may_be_lost=lambda claim: self._may_claiming_task_be_lost(name, claim),
+                is_cancelled=lambda claim: read_marker(claim.task_id) is not None,
                 is_own=lambda claim: is_unsent(claim.task_id),
                 timeout_s=timeout_s,
             )
@@ -291,11 +298,7 @@ class UniqueTaskCoordinator:
         claim = self.claims.load_claim(name)
         if claim is None or claim.ends_at or claim.task_id == message.id:
             return None
-        return (
-            None
-            if self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim)
-            else claim.task_id
-        )
+        return None if self._is_claiming_task_gone(name, claim) else claim.task_id
 
     def claim_for_replayed_task(self, message: TaskMessage) -> None:
         """Claim the unique key for a task that is being replayed, unless another task holds it."""
@@ -304,12 +307,17 @@ class UniqueTaskCoordinator:
                 self._claim_name_and_rule(message)[0], message.id, message.revision or 0, message.queue
             )
 
-    def record_revoked(self, task_ids: Sequence[str]) -> None:
-        """Keep new calls from joining revoked tasks that no worker has discarded yet."""
+    def record_revoked(self, task_ids: Sequence[str], *, is_compensating: bool = False) -> None:
+        """Keep new calls from joining revoked tasks that no worker has discarded yet.
+
+        Args:
+            is_compensating: Whether the tasks have yet to run `on_cancel`, for which new calls then wait.
+        """
+        marker = _COMPENSATING if is_compensating else _REVOKED
         for start in range(0, len(task_ids), _CHUNK):
             chunk = dict.fromkeys(task_ids[start : start + _CHUNK])
             self._context.store.compare_and_swap_many(
-                [ConditionalWrite(_revoked_marker_key(task_id), ABSENT, b"") for task_id in chunk],
+                [ConditionalWrite(_revoked_marker_key(task_id), ABSENT, marker) for task_id in chunk],
                 _REVOKED_TTL,
             )
 
@@ -322,7 +330,7 @@ class UniqueTaskCoordinator:
             self._publish_waiting_duplicate(name, self.claims.await_hand_over(name))
         elif claim is None or message.id not in claim.held or claim.task_id == message.id:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
-        elif self._has_claiming_task_ended(name, claim) or self._may_claiming_task_be_lost(name, claim):
+        elif self._is_claiming_task_gone(name, claim):
             self._end_claim_of_lost_task(name, self._claim_name_and_rule(message)[1], claim.task_id)
 
     def add_missing_duplicate_markers(self) -> None:
@@ -338,7 +346,7 @@ class UniqueTaskCoordinator:
         if never_published := self.claims.await_hand_over(name):
             self._publish_waiting_duplicate(name, never_published)
             return
-        ending: Ending = "revoked" if self._is_revoked(task_id) else "failed"
+        ending: Ending = "failed" if self._read_revoked_marker(task_id) is None else "revoked"
         self._publish_waiting_duplicate(name, self.claims.end_claim(name, rule, task_id, ending))
 
     def _try_to_end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bool:
@@ -364,18 +372,22 @@ class UniqueTaskCoordinator:
         policy = self._context.policy_for_task(message.name)
         return self._rules.uniqueness_claim_name(policy, message), duplicate_rule_from_policy(policy)
 
-    def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim) -> bool:
+    def _is_claiming_task_gone(self, name: str, claim: UniquenessClaim) -> bool:
+        has_ended = self._has_claiming_task_ended(name, claim, self._read_revoked_marker(claim.task_id))
+        return has_ended or self._may_claiming_task_be_lost(name, claim)
+
+    def _has_claiming_task_ended(self, name: str, claim: UniquenessClaim, marker: bytes | None) -> bool:
+        if marker == _REVOKED:
+            return True
         if 0 < claim.expires_at < self._context.clock.now() and not self._is_claim_holder_running(name):
             return True
-        if claim.ran_before:
+        if claim.ran_before or claim.to_send:
             return False
-        return (
-            self._is_revoked(claim.task_id)
-            or self._context.read_result_state(claim.task_id) in states.READY_STATES
-        )
+        return self._context.read_result_state(claim.task_id) in states.READY_STATES
 
-    def _is_revoked(self, task_id: str) -> bool:
-        return self._context.store.load_document(_revoked_marker_key(task_id)) is not None
+    def _read_revoked_marker(self, task_id: str) -> bytes | None:
+        document = self._context.store.load_document(_revoked_marker_key(task_id))
+        return None if document is None else document.value
 
     def _is_claim_holder_running(self, name: str) -> bool:
         return self._context.permits.read_limit_usage([name])[0].running > 0

@@ -213,6 +213,7 @@ def _complete_request(flow: FlowControl, task_id: str, head: Head) -> bool:
     request = flow.store.load_document(key)
     if request is None or not request.value:
         return False
+    flow.record_revoked([task_id], is_compensating=True)
     for children in msgspec.msgpack.decode(request.value, type=list[wire.Children]):
         if head.is_cancelling:
             _cancel_missed(flow, children.ids())
