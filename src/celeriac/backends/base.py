@@ -27,6 +27,7 @@ from celeriac.backends.order import (
     writing_attempt,
 )
 from celeriac.backends.readable import readable_value
+from celeriac.backends.successors import all_tasks_of_canvases
 from celeriac.compat.backends import Backend, compress_result
 from celeriac.compat.configuration import is_set
 from celeriac.compat.python import cached_property
@@ -390,6 +391,8 @@ class ResultBackend(Backend):
                 if is_traced and request.errbacks:
                     request.errbacks = with_stable_ids(request.errbacks, request, "errback")
                 super().mark_as_failure(task_id, exc, traceback, request, store_result, call_errbacks, state)
+                if state in states.PROPAGATE_STATES:
+                    self.end_skipped_steps(getattr(request, "chain", None), exc, state)
                 self._flush_outcome()
             elif decision is ResultWriteDecision.SUCCEEDED:
                 # An earlier release may have stored the result without adding the chord part.
@@ -397,6 +400,22 @@ class ResultBackend(Backend):
                     self.on_chord_part_return(request, state, exc)
             else:
                 emit("backends", "results.late_write_refused", task_id=task_id, state=state)
+
+    def end_skipped_steps(self, steps: object, exc: BaseException, state: str) -> None:
+        """Store a final state for each task of the steps that will not run, unless it has one or ignores its result.
+
+        Celery leaves out the members of groups and of chord headers, and all steps if the failed task has no result.
+        """
+        for step in all_tasks_of_canvases(steps):
+            options = step["options"]
+            task = self._task_registry.get(step.get("task"))
+            is_ignored = self.app.conf.task_ignore_result if task is None else task.ignore_result
+            task_id = options.get("task_id")
+            if not task_id or options.get("ignore_result", is_ignored):
+                continue
+            if self.get_state(task_id) not in states.READY_STATES:
+                request = Context({**step, **options}, id=task_id, group=options.get("group_id"))
+                self.store_result(task_id, exc, state, request=request)
 
     def mark_as_revoked(
         self,

@@ -372,14 +372,24 @@ class ChordBackend(ResultBackend):
             raise failure
         except ChordError:
             self.chord_error_from_stack(callback, failure)
-        # Celery does not tell an enclosing chord that this body, which is among its parts, will not run.
-        self._fail_skipped_header_tasks(body, states.FAILURE, failure)
+        self.end_skipped_steps([body], failure, states.FAILURE)
         self.call_with_retries(self.chords.mark_failed, group_id)
 
     def abandon_chord(self, group_id: str) -> None:
         """Let a failed chord that can no longer complete expire like a fired one."""
         if self.keep_fired_s is not None:
             self.call_with_retries(self.chords.expire_if_failed, group_id, self.keep_fired_s)
+
+    def end_skipped_steps(self, steps: object, exc: BaseException, state: str) -> None:
+        """Also report the steps to the chord whose header contains them.
+
+        Celery does not report a chord's body, nor a step that still has the failure from before a replay.
+        """
+        super().end_skipped_steps(steps, exc, state)
+        if not isinstance(steps, list | tuple):
+            return
+        for step in steps:
+            self._fail_skipped_header_tasks(step, state, exc)
 
     def _fail_skipped_header_tasks(
         self, signature: Mapping[str, Any], state: str, error: BaseException

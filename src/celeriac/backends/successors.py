@@ -50,6 +50,21 @@ def last_tasks_of_canvas(signature: Mapping[str, Any]) -> Iterator[Mapping[str, 
         yield signature
 
 
+def all_tasks_of_canvases(signatures: object) -> Iterator[Mapping[str, Any]]:
+    """Yield every task of a signature or a list of them, with the chain steps that it would pass on."""
+    pending = [signatures]
+    while pending:
+        step = pending.pop()
+        if isinstance(step, list | tuple):
+            pending += step
+        elif isinstance(step, Mapping) and isinstance(options := step.get("options"), Mapping):
+            pending.append(options.get("chain"))
+            if not step.get("subtask_type"):
+                yield step
+            elif isinstance(parts := step.get("kwargs"), Mapping):
+                pending += map(parts.get, ("tasks", "header", "body"))
+
+
 def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
     """List the rest of a task's chain in a header, for a worker that refuses to deserialize the body."""
     chain = body[2].get("chain") if isinstance(body, tuple) else None

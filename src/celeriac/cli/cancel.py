@@ -136,10 +136,12 @@ def _report_cancellation(project: Project, cancelled: CancelResult, *, as_json: 
 
 
 def _print_cancel_result(cancelled: CancelResult, running: Sequence[str], *, as_json: bool) -> None:
+    from celeriac.control.cancelling import describe_cancellation
+
     if as_json:
         print_json(cancelled)
         return
-    echo(f"Cancelled {format_count(cancelled.count - len(running), 'task')}.")
+    echo(describe_cancellation(cancelled, len(running)))
     for task_id in cancelled.told:
         echo(f"{task_id} has not ended yet. The workers were told to cancel it. {_why_command_hint(task_id)}")
     for task_id in cancelled.compensating:

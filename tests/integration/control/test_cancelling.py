@@ -480,9 +480,11 @@ def test_canvases_are_cancelled_on_rabbitmq_without_records(open_rabbitmq_shop, 
         def cancel(*jobs):
             cancelled = cancelling.cancel(app.celeriac.plan, app, [job.id for job in jobs])
             assert (cancelled.is_complete, cancelled.unseen) == (True, ())
+            assert cancelling.describe_cancellation(cancelled).startswith("Cancelled at least")
 
         before_any_worker = (step(app, "early 1") | step(app, "early 2")).delay()
-        cancel(before_any_worker)
+        ending_in_group = (step(app, "early 3") | group(step(app, "early 4"), step(app, "early 5"))).delay()
+        cancel(before_any_worker, ending_in_group)
         running = (app.signature("shop.hold", queue="default") | step(app, 2) | step(app, 3)).delay()
         shop.start_celeriac("worker", "web")
         eventually((shop.folder / "held").exists, within=60)
@@ -496,6 +498,7 @@ def test_canvases_are_cancelled_on_rabbitmq_without_records(open_rabbitmq_shop, 
         assert shortened.parent.get(timeout=60) == "kept"
         assert step(app, "last").delay().get(timeout=60) == "last"
         revoked = [before_any_worker.parent, running.parent, running, *members.results]
+        revoked += ending_in_group.results
         eventually(lambda: {job.state for job in revoked} == {"REVOKED"}, within=60)
         assert ran(shop) == ["kept", "last"]
 

@@ -546,7 +546,7 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
             "A task that is running in a thread cannot be interrupted, and will run to its end."
         )
     elif outcome.count > 1:
-        message = f"Cancelled {format_count(outcome.count, 'task')}."
+        message = cancelling.describe_cancellation(outcome)
     elif outcome.count:
         message = "Cancelled."
     else:

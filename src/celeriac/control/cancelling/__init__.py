@@ -15,7 +15,12 @@ from celeriac.control.cancelling.purging import (
     purge,
     purge_queues_at_start,
 )
-from celeriac.control.cancelling.results import CancelResult, MatchingTaskIds, PurgeResult
+from celeriac.control.cancelling.results import (
+    CancelResult,
+    MatchingTaskIds,
+    PurgeResult,
+    describe_cancellation,
+)
 from celeriac.control.cancelling.stopping import find_still_running
 
 __all__ = [
@@ -25,6 +30,7 @@ __all__ = [
     "cancel",
     "cancel_matching",
     "count_purgeable_tasks",
+    "describe_cancellation",
     "find_cancellable_task_ids",
     "find_cancellable_tasks",
     "find_still_running",

@@ -51,7 +51,8 @@ def cancel(
         cancelled = cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
         if follows:
             cancelled = _cancel_canvases(plan, app, pending, cancelled, is_patient=is_patient)
-        entry.outcome = f"cancelled {format_count(cancelled.count, 'task')}"
+        verb = "cancelled" if cancelled.is_count_exact else "cancelled at least"
+        entry.outcome = f"{verb} {format_count(cancelled.count, 'task')}"
         return with_missed_children(cancelled, missed)
 
 
@@ -118,6 +119,7 @@ def _cancel_canvases(
         unknown=tuple(name for name in result.unknown if name not in members),
         unseen=unseen,
         is_complete=result.is_complete and not may_have_missed_members,
+        is_count_exact=pending.broker.admin.is_searchable or not result.count,
     )
 
 

@@ -24,6 +24,8 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
         unknown: Tasks that were not found.
         unseen: One sentence for each store that could not be searched, and for children that were missed.
         is_complete: False if a store was unavailable, so that the cancellation should be repeated.
+        is_count_exact: False if an id may stand for a chain, group or chord whose queued tasks the broker does not
+            show. Workers revoke those as they arrive.
     """
 
     withdrawn: tuple[str, ...] = ()
@@ -35,6 +37,7 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
     unknown: tuple[str, ...] = ()
     unseen: tuple[str, ...] = ()
     is_complete: bool = True
+    is_count_exact: bool = True
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -45,6 +48,17 @@ class CancelResult(msgspec.Struct, frozen=True, kw_only=True):
     def count(self) -> int:
         """The number of tasks that will not run, or not to completion."""
         return len(self.ids)
+
+
+def describe_cancellation(result: CancelResult, still_running: int = 0) -> str:
+    """Return the sentences that say how many tasks were cancelled."""
+    tasks = format_count(result.count - still_running, "task")
+    if result.is_count_exact:
+        return f"Cancelled {tasks}."
+    return (
+        f"Cancelled at least {tasks}. The broker does not show its queued tasks, so those of a chain, group or chord "
+        "are not counted. Workers revoke them as they arrive."
+    )
 
 
 class MatchingTaskIds(msgspec.Struct, frozen=True):
