@@ -26,6 +26,12 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         "the broker changed from {before} to {broker} since the last start; tasks left on the previous "
         "broker do not run until they are moved or it is selected again",
     ),
+    "broker.unused": (
+        logging.WARNING,
+        "this process sends its tasks to the local file {path}, which no worker has ever used. If your workers run "
+        "on a server's broker, set CELERIAC_ENV to {environments} for this process too. Otherwise, start them here "
+        "with `celeriac up`",
+    ),
     "broker.differs": (
         logging.WARNING,
         "this process sends to {broker}, but the workers of this project (process {pid}) read {theirs}: "

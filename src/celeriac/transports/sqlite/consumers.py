@@ -129,6 +129,20 @@ def register_consumer(db: sqlite3.Connection, *, name: str, host: str, lease_s: 
     return int(cursor.lastrowid or 0)
 
 
+def count_consumer_without_worker(db: sqlite3.Connection) -> None:
+    """Record that the newest consumer is not a worker's, but for example a command that waits for replies."""
+    db.execute(
+        "INSERT INTO meta VALUES ('other_consumers', 1) ON CONFLICT (key) DO UPDATE SET value = value + 1"
+    )
+
+
+def has_had_worker(db: sqlite3.Connection) -> bool:
+    """Return whether a worker has ever consumed from the file. Any consumer of an earlier release counts as one."""
+    registered = db.execute("SELECT seq FROM sqlite_sequence WHERE name = 'consumers'").fetchone() or (0,)
+    others = db.execute("SELECT value FROM meta WHERE key = 'other_consumers'").fetchone() or (0,)
+    return int(registered[0]) > int(others[0])
+
+
 def renew_lease(db: sqlite3.Connection, consumer: int, clock: Clock) -> bool:
     """Extend a consumer's lease. Return False if the consumer has already been removed as dead."""
     return (

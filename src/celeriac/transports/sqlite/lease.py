@@ -36,6 +36,7 @@ class Lease(lease.Lease):
     ) -> None:
         super().__init__(name=name, lease_s=lease_s, on_tick=on_tick)
         self._store = BrokerFileConnection(location)
+        self._is_worker = name is not None
         self._folder = location.folder
         self._clock = clock
         self._queues: set[str] = set()
@@ -58,6 +59,8 @@ class Lease(lease.Lease):
             number = consumers.register_consumer(
                 db, name=self._name, host=self._host, lease_s=self.timing.length_s, clock=self._clock
             )
+            if not self._is_worker:
+                consumers.count_consumer_without_worker(db)
             for queue in self._queues:
                 consumers.register_consumer_on_queue(db, number, queue)
             # Create the page before the commit. A consumer without a page would be considered dead.

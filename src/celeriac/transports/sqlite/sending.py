@@ -22,6 +22,7 @@ from celeriac.transports.sqlite import messages, notifier, queues
 from celeriac.transports.sqlite.bursts import SendStreak, count_sleeps
 from celeriac.transports.sqlite.group_commit import get_group_commit_for_file
 from celeriac.transports.sqlite.store import BrokerFileConnection
+from celeriac.transports.sqlite.unused import warn_if_unused
 
 
 class PublishingChannel(SqlChannel):
@@ -31,7 +32,11 @@ class PublishingChannel(SqlChannel):
         super().__init__(connection, **kwargs)
         self.store: BrokerFileConnection = connection.store
         self._sender = MessageWriter(
-            self.store, connection.clock, connection.room_patience_s, connection.keep_keys_s
+            self.store,
+            connection.clock,
+            connection.room_patience_s,
+            connection.keep_keys_s,
+            connection.server_environments,
         )
         self._declared: set[tuple[Any, ...]] = set()
         self._auto_delete_queues: dict[str, dict[str, Any]] = {}
@@ -169,7 +174,15 @@ class PublishingChannel(SqlChannel):
 class MessageWriter:
     """Stores messages and notifies their consumers."""
 
-    def __init__(self, store: BrokerFileConnection, clock: Clock, timeout_s: float, keep_keys_s: int) -> None:
+    def __init__(
+        self,
+        store: BrokerFileConnection,
+        clock: Clock,
+        timeout_s: float,
+        keep_keys_s: int,
+        server_environments: Sequence[str],
+    ) -> None:
+        self._server_environments = server_environments
         self._keep_keys_s = keep_keys_s
         self._store = store
         self._group_commit = get_group_commit_for_file(store.location.path)
@@ -205,6 +218,8 @@ class MessageWriter:
             elif needs_sync:
                 store.sync_to_disk()
         self._streak.end_send(count_sleeps())
+        if self._server_environments:
+            warn_if_unused(store, outgoing, self._server_environments)
 
     def _sync_and_wake_consumers_in_turn(self, queue: str) -> None:
         """Wake one consumer before the disk sync, and the others afterwards if the queue still has a ready message.
