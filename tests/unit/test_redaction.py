@@ -15,6 +15,7 @@ from celeriac.cli.output import print_json
 from celeriac.errors import CeleriacError
 from celeriac.plan import Metrics, Plan, Pool
 from celeriac.redaction import (
+    error_line,
     escape_control_characters,
     redacted,
     redacted_values,
@@ -108,6 +109,20 @@ def test_control_characters_are_written_out() -> None:
     )
     assert escape_control_characters("tab\tline\né, 👩\u200d💻") == "tab\tline\né, 👩\u200d💻"
     assert sanitize_line("x\n2026-01-01 ERROR") == r"x\n2026-01-01 ERROR"
+
+
+@pytest.mark.parametrize(
+    ("error", "line"),
+    [
+        ("OSError: 500\r\n\n  See why\x1b", "OSError: 500 See why\\x1b"),
+        (repr(OSError("500\nSee why")), "OSError('500 See why')"),
+        (repr(OSError("C:\\new")), repr(OSError("C:\\new"))),
+        ("OSError: C:\\new", "OSError: C:\\new"),
+        ("OSError: password=hunter2\nSee why", "OSError: password=*** See why"),
+    ],
+)
+def test_the_lines_of_an_error_are_joined(error: str, line: str) -> None:
+    assert error_line(error) == line
 
 
 def test_data_stays_data() -> None:

@@ -338,7 +338,7 @@ def _format_short_run_error(record: RunRecord) -> str | None:
     run_error = record.run.mishap
     if run_error is None or run_error.error is None or record.outcome.state not in (*FAILED, "retrying"):
         return None
-    return truncate(redaction.sanitize_line(run_error.error), _ERROR_CHARS)
+    return truncate(redaction.error_line(run_error.error), _ERROR_CHARS)
 
 
 def _format_local_time_with_ms(at: float) -> str:

@@ -247,19 +247,13 @@ def warn_if_no_recorder(plan: Plan, app: Celery) -> None:
     """Warn if task history is enabled but no recorder is running. `celeriac up` always starts one."""
     from celery import signals
 
-    from celeriac.control.broker import queue_reports_without_dead_letter_counts
+    from celeriac.control.broker import is_recorder_missing
     from celeriac.events import emit
     from celeriac.supervise.parent_link import is_supervised
 
     def warn_if_letter_queue_has_no_consumer(**_: Any) -> None:
-        # Broker errors are reported elsewhere.
-        with suppress(CeleriacError, OSError):
-            consumer_counts = {
-                queue.name: queue.consumers
-                for queue in queue_reports_without_dead_letter_counts(plan, lambda: app)
-            }
-            if consumer_counts.get(plan.letters.queue) == 0:
-                emit("worker", "worker.unrecorded")
+        if is_recorder_missing(plan, lambda: app):
+            emit("worker", "worker.unrecorded")
 
     if plan.records is not None and not is_supervised():
         signals.worker_ready.connect(warn_if_letter_queue_has_no_consumer, weak=False)

@@ -210,6 +210,8 @@ def _links_of_fix(finding: Finding) -> dict[str, str]:
             links["Show the workers"] = "/workers"
     if finding.rule == "tasks-blocked":
         links["Show the limits"] = "/limits"
+    elif finding.rule == "letters-waiting":
+        links["Show the errors"] = "/failures"
     return links
 
 

@@ -221,7 +221,7 @@ def read_outages(context: ConsoleContext, timeout_s: float = _OUTAGE_TIMEOUT_S) 
     """Return the latest report on which stores are unreachable, or None if the first one is not ready."""
 
     def probe_stores() -> None:
-        context.health.outages = find_outages(context.plan, context.app)
+        context.health.note_outages(find_outages(context.plan, context.app))
 
     context.cached_read("outages", probe_stores, timeout_s=timeout_s, ttl_s=_OUTAGE_TTL_S)
     return context.health.outages
@@ -243,7 +243,7 @@ def read_doctor_report(context: ConsoleContext, timeout_s: float) -> ReadResult[
     read = partial(
         context.cached_read,
         # The checks run again as soon as an outage begins or ends.
-        ("doctor", outages.outage_keys if outages else frozenset()),
+        ("doctor", context.health.outage_changes),
         run_doctor_rules,
         ttl_s=WATCHED_INTERVAL_S,
         stale_s=2 * WATCHED_INTERVAL_S,

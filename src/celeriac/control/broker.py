@@ -336,6 +336,15 @@ def queue_reports_without_dead_letter_counts(plan: Plan, load: LoadApp | None = 
     return [replace(report, letters=None) for report in queues(plan, load, {})]
 
 
+def is_recorder_missing(plan: Plan, load: LoadApp) -> bool:
+    """Return whether the broker shows that no recorder is running. It is False if the broker cannot tell."""
+    try:
+        reports = queue_reports_without_dead_letter_counts(plan, load)
+    except (CeleriacError, OSError):  # An outage is reported elsewhere.
+        return False
+    return any(queue.name == plan.letters.queue and queue.consumers == 0 for queue in reports)
+
+
 def queue_states_with_consumer_counts(
     plan: Plan, broker: BrokerPendingStore, load: LoadApp | None, age_if_empty: float | None = None
 ) -> list[QueueState]:

@@ -19,7 +19,7 @@ from celeriac.observe.heartbeat import (
     read_worker_health,
     summarize_health,
 )
-from celeriac.observe.logs import install_log_record_factory, replace_celery_logging
+from celeriac.observe.logs import install_log_record_factory, omit_false_ignored_lines, replace_celery_logging
 from celeriac.observe.sentry import enable_sentry
 from celeriac.observe.tracing import enable_tracing
 from celeriac.plan import Plan
@@ -43,6 +43,7 @@ def observe(app: Celery, plan: Plan) -> None:
         AppError: If the plan requires a package that is not installed.
     """
     install_log_record_factory(redacts_application=plan.redact_logs)
+    omit_false_ignored_lines()
     replace_celery_logging(app, plan)
     install_heartbeat(app, heartbeats_folder(plan))
     enable_tracing(app, plan)

@@ -23,6 +23,7 @@ from celery.utils.log import ColorFormatter
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
+from celeriac.flow.exceptions import Cancelled, TaskDeferred
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.observe.log_records import escape_lines, escaped_record, escaped_traceback, redact_record
 from celeriac.observe.stdio import install_logged_streams
@@ -241,6 +242,18 @@ def install_log_record_factory(*, redacts_application: bool = True) -> None:
     setattr(create_redacted_record_with_task, TASK_ATTRIBUTE, True)
     # A filter on each handler would miss handlers that are added later.
     logging.setLogRecordFactory(create_redacted_record_with_task)
+
+
+def omit_false_ignored_lines() -> None:
+    """Keep Celery from logging as "ignored" a task that was suspended, deferred or cancelled. This is idempotent.
+
+    Such a task leaves the tracer by raising `Ignore`, after Celeriac has logged what really happened to it.
+    """
+    trace.logger.addFilter(_is_true_of_task)
+
+
+def _is_true_of_task(record: logging.LogRecord) -> bool:
+    return not (record.msg is trace.LOG_IGNORED and isinstance(sys.exception(), TaskDeferred | Cancelled))
 
 
 def _is_from_library(record: logging.LogRecord) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 import signal
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from datetime import timedelta
@@ -101,6 +102,8 @@ class SupervisedProcess:
         self._stopping = asyncio.Event()
         self._grace_ended = asyncio.Event()
         self._killed = False
+        self._died_at: float | None = None
+        self._death: str | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -121,6 +124,8 @@ class SupervisedProcess:
             pid=child.pid if child is not None and running else None,
             restarts=self.restarts,
             since=child.started_at if child is not None and running else None,
+            died_at=self._died_at,
+            death=self._death,
         )
 
     @property
@@ -252,6 +257,9 @@ class SupervisedProcess:
         becoming_ready.cancel()
         self.ready.clear()
         if not self._stopping.is_set():
+            if child.exit_code != 0:  # A worker that was drained exits with 0.
+                self._died_at = time.time()
+                self._death = describe_exit_code(child.exit_code)
             emit(
                 "supervise",
                 "process.ended",

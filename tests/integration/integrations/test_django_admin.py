@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from applications.django_site import DjangoSite
+from applications.django_site import PLAN, DjangoSite
 
 pytestmark = pytest.mark.application
 
@@ -45,8 +45,6 @@ operator = user("operator", "view_letter", "replay_letter", "discard_letter")
 @pytest.fixture
 def site(project, eventually):
     made = DjangoSite(project())
-    from applications.django_site import PLAN
-
     made.project.write("celeriac.toml", PLAN)
     made.migrate()
     worker = made.project.start(sys.executable, "manage.py", "celeriac", "worker", "web")
@@ -252,3 +250,21 @@ answer.append([rows(state="ready"), rows(state="blocked"), rows(state="failed"),
         [403, 403, 403, 302],
         [0, 1, 41, False],
     ]
+
+
+def test_list_of_runs_warns_until_a_recorder_is_running(project, eventually):
+    made = DjangoSite(project())
+    made.project.write("celeriac.toml", PLAN + "\n[records]\n")
+    made.migrate()
+    has_warning = (
+        BROWSE
+        + """
+from celeriac.integrations.django import run_admin
+run_admin._BROKER_TIMEOUT_S = 60
+page = user("looker", "view_run").get("/admin/celeriac/run/").content.decode()
+answer = "No recorder is running" in page
+"""
+    )
+    assert made.ask(has_warning)
+    made.project.start(sys.executable, "manage.py", "celeriac", "recorder")
+    eventually(lambda: not made.ask(has_warning), within=60)

@@ -4,6 +4,7 @@ import html
 import re
 from contextlib import closing
 from datetime import timedelta
+from itertools import product
 
 import pytest
 
@@ -152,3 +153,21 @@ def test_rows_keep_their_places_when_the_backlogs_change(console):
             task.delay({}, key)
         client.app.state.site.context.invalidate_cache()
         assert re.findall(r">key (\w)</a>", client.get("/limits").text) == ["a", "b"]
+
+
+def test_card_names_the_key_and_the_error_to_those_who_may_see_them(ledger, client_of):
+    def card(client):
+        def find():
+            problems = client.get("/", headers=JSON).json()["problems"]
+            return next((each["card"] for each in problems if each["stops_keys"]), None)
+
+        found = eventually(find, within=60)
+        return found["key"], found["error"]
+
+    admin = client_of(ledger.plan, lambda _: Actor("ada", "console", ROLES["admin"]))
+    assert card(admin) == (f'key "{KEY}"', "KeyError: 'sku'")
+    assert card(ledger.operator) == ("key (hidden)", "KeyError: 'sku'")
+    assert card(ledger.viewer) == ("key (hidden)", "KeyError")
+    for path, headers in product(("/", "/doctor"), ({}, JSON)):
+        page = html.unescape(ledger.viewer.get(path, headers=headers).text)
+        assert (KEY in page, "'sku'" in page) == (False, False)

@@ -11,14 +11,23 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac.app import create_app
-from celeriac.control.explaining.last_recorded import describe_recorded_state
+from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.explaining.why import explain
 from celeriac.control.runs import History, run_filter
 from celeriac.errors import RecordsError
 from celeriac.message.wire import letter_id
 from celeriac.plan import Plan, Queue, Sending, Spool
 from celeriac.plan import Records as Kept
-from celeriac.records import DeadLetterStore, Description, Letter, Run, RunError, RunEvent, RunStore
+from celeriac.records import (
+    DeadLetterStore,
+    Description,
+    EventDetail,
+    Letter,
+    Run,
+    RunError,
+    RunEvent,
+    RunStore,
+)
 from celeriac.records.runs import RunRecord, compute_run_outcome
 from support.messages import empty_spool
 
@@ -55,6 +64,25 @@ def test_every_recorded_state_has_an_explanation(states, verdict, said):
     )
     assert found[0] == verdict
     assert said in found[1]
+
+
+@pytest.mark.parametrize(
+    ("detail", "waited"),
+    [
+        (EventDetail(cause="checkpoint-call"), "7.000s for its child tasks, and then for a worker"),
+        (EventDetail(cause="checkpoint-receive"), "7.000s for an event, and then for a worker"),
+        (EventDetail(cause="checkpoint-shutdown"), "7.000s once its last run was due"),
+    ],
+)
+def test_a_wait_for_something_else_is_not_called_a_late_start(detail, waited):
+    history = (
+        RunEvent(1.0, "running", "a", sent_at=0.5),
+        RunEvent(2.0, "returned", "a", detail=detail),
+        RunEvent(9.0, "running", "a", sent_at=2.0),
+    )
+    parent = Run(task_id="t-1", history=history)
+    record = RunRecord(run=parent, outcome=compute_run_outcome(parent))
+    assert explanation_facts_from_history(record)["waited"] == waited
 
 
 def test_runs_after_a_replay_are_counted_from_the_replay():

@@ -14,7 +14,10 @@ from typing import Any
 
 import pytest
 from celery import Celery
+from celery.app.trace import trace_task
+from celery.exceptions import Ignore
 
+from celeriac.flow.exceptions import TaskSuspended
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.observe.logs import (
     TASK_ATTRIBUTE,
@@ -22,6 +25,7 @@ from celeriac.observe.logs import (
     JsonFormatter,
     LogTaskContext,
     install_log_record_factory,
+    omit_false_ignored_lines,
     set_up_logs,
 )
 from celeriac.plan import LogFile, Logs, Plan
@@ -324,3 +328,21 @@ def test_plan_can_leave_only_the_applications_records_unredacted(
         assert "s3cret" not in record.getMessage()
     finally:
         install_log_record_factory()
+
+
+@pytest.mark.parametrize(
+    ("error", "is_logged"), [(Ignore(), True), (TaskSuspended("it waits", "call", True), False)]
+)
+def test_only_a_task_that_ignores_its_call_is_logged_as_ignored(
+    error: Ignore, is_logged: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    omit_false_ignored_lines()
+    app = Celery(set_as_current=False)
+
+    @app.task(shared=False)
+    def leave() -> None:
+        raise error
+
+    with caplog.at_level(logging.INFO, "celery.app.trace"):
+        trace_task(leave, "t-1", (), {}, {"id": "t-1"}, app=app)
+    assert ("[t-1] ignored" in caplog.text) == is_logged

@@ -208,7 +208,7 @@ def test_a_process_that_is_killed_is_started_again(supervise, eventually):
     again = eventually(
         lambda: (it := state_of(up, "web-1"))["state"] == "ready" and it["pid"] != first["pid"] and it
     )
-    assert again["restarts"] == 1
+    assert (again["restarts"], again["death"]) == (1, "killed by SIGKILL")
     assert "web-1 ended unexpectedly, killed by SIGKILL" in up.log
     assert up.stop() == 0
 

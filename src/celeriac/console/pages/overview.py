@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -60,15 +61,16 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         reads.read_dead_letters_grouped_by_error,
         reads.read_queue_reports,
         reads.read_pending_counts,
-        reads.read_outages,
+        partial(reads.read_doctor_report, timeout_s=0.0),
     )
-    doctor_report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S)
     queues = reads.read_queue_reports(context)
     faults = reads.read_dead_letters_grouped_by_error(context)
     workers = reads.read_worker_consumers(context)
     schedules = reads.read_schedule_reports(context)
     pending = reads.read_pending_counts(context)
     pauses = reads.read_active_pauses(context)
+    # A store that hangs delays the reads above, and may have been found unreachable by now.
+    doctor_report = reads.read_doctor_report(context, _DOCTOR_TIMEOUT_S)
     readings: dict[str, ReadResult[Any]] = {
         "queues": queues,
         "failures": faults,

@@ -23,6 +23,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.problems import problems_about
 from celeriac.console.rendering import quote_path_segment
+from celeriac.control.fleet.deaths import Death, find_local_deaths, merge_deaths, read_recorded_deaths
 from celeriac.control.fleet.processes import ProcessState, read_supervisor_state
 from celeriac.control.fleet.work import pool_of_worker
 from celeriac.control.fleet.worker_queries import live_local_worker_heartbeats
@@ -42,9 +43,11 @@ from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder, read_wor
 from celeriac.pending import PendingTask
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
+from celeriac_probe import heartbeats
 
 _SIZES_TIMEOUT_S = 3.5
 _MAX_NAMED_TASKS = 3
+_MAX_DEATHS = 20
 _SLOTS = {"slots": "The number of slots. Defaults to 1."}
 
 
@@ -56,6 +59,8 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
         memory_bytes: The memory use of all its processes.
         is_draining: It is finishing its tasks before it exits. This is known only for workers on this host.
         oldest_tasks: The tasks that it has been running for the longest. `sent_at` is when each started.
+        uptime_s: How long it has been running.
+        restarts: How often `celeriac up` has started it again. This is known only for workers on this host.
     """
 
     name: Public[str]
@@ -69,6 +74,8 @@ class WorkerView(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int | None = None
     is_draining: bool = False
     oldest_tasks: tuple[PendingTask, ...] = ()
+    uptime_s: float | None = None
+    restarts: int | None = None
 
 
 class Workers(msgspec.Struct, frozen=True, kw_only=True):
@@ -78,12 +85,18 @@ class Workers(msgspec.Struct, frozen=True, kw_only=True):
         processes: The processes that `celeriac up` supervises on this host.
         missing: For each pool, how many workers it lacks compared with the plan.
         trouble: Why the workers could not be loaded.
+        deaths: The newest deaths of workers and pool processes in the last hour.
+        more_deaths: The number of further ones that were found.
+        deaths_error: Why the task history could not be searched for deaths.
     """
 
     workers: tuple[WorkerView, ...]
     processes: tuple[ProcessState, ...]
     missing: dict[str, int]
     trouble: Public[str | None]
+    deaths: tuple[Death, ...] = ()
+    more_deaths: int = 0
+    deaths_error: Public[str | None] = None
 
 
 class WorkerPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,14 +141,18 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
     )
     busy = [worker.name for worker in workers if worker.running and worker.name in sizes]
     tasks = _read_running_tasks(context, busy)
+    supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
+    processes = list(supervisor.processes) if supervisor else []
+    restarts = {process.name: process.restarts for process in processes}
     views = []
     for worker in workers:
         own_tasks = tuple(task for task in tasks if task.worker == worker.name)
-        views.append(replace(worker, oldest_tasks=own_tasks[:_MAX_NAMED_TASKS]))
+        # Another host can have a process with the same name.
+        own_restarts = restarts.get(worker.name.partition("@")[0]) if worker.name in local else None
+        views.append(replace(worker, oldest_tasks=own_tasks[:_MAX_NAMED_TASKS], restarts=own_restarts))
 
+    deaths, deaths_error = _read_deaths(context, processes)
     draining = {name.partition("@")[0] for name in stopping}
-    supervisor = context.cached_read("up", lambda: read_supervisor_state(context.plan)).value
-    processes = list(supervisor.processes) if supervisor else []
     for index, process in enumerate(processes):
         if process.state == "ready" and process.name in draining:
             processes[index] = replace(process, state="stopping")
@@ -151,6 +168,9 @@ def list_workers(context: ConsoleContext, _: PageRequest) -> PageContent:
             processes=tuple(processes),
             missing=missing,
             trouble=reading.error,
+            deaths=tuple(deaths[:_MAX_DEATHS]),
+            more_deaths=len(deaths[_MAX_DEATHS:]),
+            deaths_error=deaths_error,
         ),
         {"fixed": {name for name, size in sizes.items() if not size.can_resize}, "now": time.time()},
         status=503 if reading.error else 200,
@@ -247,6 +267,16 @@ def _read_running_tasks(context: ConsoleContext, workers: list[str]) -> list[Pen
     return sorted(running, key=lambda task: task.sent_at or 0.0)
 
 
+def _read_deaths(context: ConsoleContext, processes: list[ProcessState]) -> tuple[list[Death], str | None]:
+    """Return the recent deaths, and why the history could not be searched for them."""
+    now = time.time()
+    recorded = context.cached_read(
+        "deaths", lambda: read_recorded_deaths(context.history, now), ttl_s=5.0, stale_s=20.0
+    )
+    local = find_local_deaths(processes, heartbeats.read_all(str(heartbeats_folder(context.plan))), now)
+    return merge_deaths([*local, *(recorded.value or ())], now), recorded.error
+
+
 def _read_local_worker_health(context: ConsoleContext) -> dict[str, WorkerHealth]:
     def read_live_workers() -> dict[str, WorkerHealth]:
         alive = {heartbeat.name for heartbeat in live_local_worker_heartbeats(context.plan)}
@@ -263,6 +293,7 @@ def _add_details(
         worker,
         slots=details.slots if details else (health.slots or None) if health else None,
         memory_bytes=details.memory_bytes if details else None,
+        uptime_s=details.uptime_s if details else None,
         is_draining=health is not None and health.phase == "stopping",
     )
 

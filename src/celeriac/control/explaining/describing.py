@@ -12,6 +12,7 @@ from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingTask
 from celeriac.pending.states import LIFECYCLE, UNFINISHED, state_word
 from celeriac.records import Letter, RunRecord
+from celeriac.redaction import error_line
 from celeriac.units import format_local_time
 
 if TYPE_CHECKING:
@@ -63,6 +64,8 @@ def readable_facts(explanation: Explanation, sentence: str, facts: Mapping[str, 
         shown.pop("result", None)
     if error_as_clause(shown.get("error", "")) in sentence:
         shown.pop("error", None)
+    else:
+        shown["error"] = error_line(shown["error"])
     if "retrying since" in shown:
         shown["first retry"] = shown.pop("retrying since")
     command = explanation.command

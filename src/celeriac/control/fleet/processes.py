@@ -22,6 +22,7 @@ class ProcessState(msgspec.Struct, frozen=True, kw_only=True):
         state: "starting", "ready", "stopping", "waiting" (for a restart), "failed" (it cannot start) or "stopped".
         restarts: The number of restarts since `celeriac up` started.
         since: When it last started, in epoch seconds. None if it is not running.
+        died_at, death: When and how it last ended without being asked to, such as "killed by SIGKILL".
     """
 
     name: Public[str]
@@ -31,6 +32,8 @@ class ProcessState(msgspec.Struct, frozen=True, kw_only=True):
     pid: int | None
     restarts: int
     since: float | None
+    died_at: float | None = None
+    death: Public[str | None] = None
 
 
 class SupervisorState(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from celeriac.units import format_count, truncate
 Text = tuple[str, ...]
 #: The later sentences of a fix are folded if the title, the impact and the fix would have more words.
 MAX_WORDS = 50
-_MAX_CHARS, _MAX_KEY_CHARS = 1000, 80
+_MAX_CHARS, _MAX_KEY_CHARS, _MAX_ERROR_CHARS = 1000, 80, 120
 #: A command is a whole text or follows a colon, and runs to the end of its clause.
 _COMMAND = r"""(?:^|(?<=: ))(?:celeriac|celery|timedatectl)(?: (?:'[^']*'|"'"|[^\s;,'(])+)+"""
 _SQL = r"\b(?:ALTER|COMMIT|GRANT|SELECT) [^;]+;(?: SELECT [^;]+;)?"
@@ -126,7 +126,8 @@ def _describe_error(incident: Incident) -> str:
     distinct = [error for error in dict.fromkeys(errors) if error not in ("", HIDDEN)]
     if not distinct:
         return ""
-    return distinct[0] + (", among other errors" if distinct[1:] else "")
+    error = truncate(distinct[0], _MAX_ERROR_CHARS)
+    return f"{error}, among other errors" if distinct[1:] else error
 
 
 def counted_finding(incident: Incident) -> Finding:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
@@ -28,8 +29,14 @@ from celeriac.flow.ordered.ordering import HeldKeyGroup
 from celeriac.pending import BlockedReason
 from celeriac.plan import policy_for
 from celeriac.records import LetterCount
-from celeriac.redaction import redacted, shell_quote
-from celeriac.units import format_count, format_elapsed_seconds, format_local_time, format_uncertain_count
+from celeriac.redaction import error_line, redacted, shell_quote
+from celeriac.units import (
+    format_count,
+    format_elapsed_seconds,
+    format_local_time,
+    format_uncertain_count,
+    truncate,
+)
 
 #: A waiting task retries within this time after the cool-down, so a breaker that is open longer has no such task.
 _RETRY_WITHIN_S = 15.0
@@ -40,6 +47,7 @@ _LONG_BLOCKED_S = 60.0
 _FORGOTTEN_S = 900.0
 _MAX_LISTED_LETTERS = 5
 _MAX_LISTED_CALLS = 3
+_MAX_ERROR_CHARS = 200
 _STAGED = CallQuery(state="staged")
 #: For each reason why an ordered key stands still: what it waits for, the noun that counts those, and the location.
 _AWAITED = {
@@ -316,7 +324,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         if blocked.known_task_count(name, reason="concurrency"):
             held = [group for group in snapshot.held_keys.result().groups if group.queue == name]
         for group in sorted(held, key=lambda group: group.cause != "letter"):
-            yield _describe_held_keys(group, oldest_s, is_partial=snapshot.held_keys.result().is_partial)
+            yield _describe_held_keys(snapshot, group, oldest_s)
 
         for reason in _LIMITS:
             count = blocked.known_task_count(name, reason=reason)
@@ -353,7 +361,8 @@ def _is_behind_key(snapshot: SystemSnapshot, task: str | None, reason: str) -> b
     return reason == "concurrency" and bool(policy_for(snapshot.plan, task or "").ordered)
 
 
-def _describe_held_keys(group: HeldKeyGroup, oldest_s: float, *, is_partial: bool) -> Finding:
+def _describe_held_keys(snapshot: SystemSnapshot, group: HeldKeyGroup, oldest_s: float) -> Finding:
+    is_partial = snapshot.held_keys.result().is_partial
     task = group.sample[0].first.name
     wait = group.sample[0].wait
     title, noun, place = _AWAITED[group.cause]
@@ -367,6 +376,12 @@ def _describe_held_keys(group: HeldKeyGroup, oldest_s: float, *, is_partial: boo
     ids = [key.wait.letter or key.wait.task_id for key in group.sample[:_MAX_LISTED_CALLS]]
     if len(ids) < len(group.limits):
         ids.append(f"{len(group.limits) - len(ids):,} more")
+    message = f"{waiting} behind {awaited}: {format_short_name_list(ids)}"
+    error = ""
+    with suppress(ReadingUnavailable):  # A stopped key is worth reporting without its error.
+        error = truncate(error_line(snapshot.awaited_errors.result().get(wait.task_id, "")), _MAX_ERROR_CHARS)
+    if error:
+        message += f"; {'the first' if ids[1:] else 'it'} failed with {error}"
     return Finding(
         at=f"queue {group.queue} ({place})",
         title=f"{task} is waiting for {title}",
@@ -377,7 +392,11 @@ def _describe_held_keys(group: HeldKeyGroup, oldest_s: float, *, is_partial: boo
         calls=CallQuery(queue=group.queue, state="blocked"),
         subject=Subject("dead-letters") if wait.letter else Subject("queue", group.queue),
         impact="Later calls with the same key do not start until that call has ended or is skipped.",
-        message=f"{waiting} behind {awaited}: {format_short_name_list(ids)}",
+        message=message,
+        quoted_error=error,
+        limit_key=group.sample[0].first.key or "",
+        other_keys=len(group.limits) - 1,
+        queues=(group.queue,),
         fix=wait.advise(),
         commands=wait.commands(),
         remedies=(Remedy("skip", wait.task_id),),
@@ -472,7 +491,7 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
     for body, chords in by_body.items():
         chord, letter = chords[0], chords[0].letters[0]
         error = ": ".join(filter(None, ((letter.exception or "").rpartition(".")[2], letter.message)))
-        error = redacted(error).partition("\n")[0][:200] or letter.reason
+        error = redacted(error).partition("\n")[0][:_MAX_ERROR_CHARS] or letter.reason
         others = f"; {len(chords)} chords are affected" if chords[1:] else ""
         ids = " ".join(shell_quote(part.id[:8]) for part in chord.letters[:_MAX_LISTED_LETTERS])
         replay = f"celeriac dead replay {ids}"
@@ -524,6 +543,7 @@ def check_flooded_queues(snapshot: SystemSnapshot) -> Iterator[Finding]:
             unit="ready call",
             calls=flood.calls,
             quoted_key=flood.name if flood.kind == "key" else "",
+            limit_key=flood.name if flood.kind == "key" else "",
             facts={flood.kind: flood.name, "tasks": flood.tasks, "ready": queue.ready},
             subject=Subject("queue", queue.name),
             remedies=(Remedy("pause", pause),) if pause else (),
@@ -597,6 +617,7 @@ def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             calls=CallQuery(queue=held.queue, state="ready" if kind == "queue" else "blocked"),
             since=pause.since,
             quoted_key=name if kind == "key" else "",
+            limit_key=name if kind == "key" else "",
             subject=Subject("queue", held.queue),
             remedies=(Remedy("resume", target),),
             commands=(command,),

@@ -228,6 +228,7 @@ def _describe_late_queue(
         message=f"{waited}, and {setting} is {format_elapsed_seconds(limit_s)}",
         fix=f"give the pool {pools} more slots or workers; "
         "run `celeriac stats` to learn how many. See CeleriacQueueLate in docs/runbooks.md",
+        remedies=(Remedy("add-slots", queue.name),),
         facts={
             "oldest_age_s": round_to_ms(age_s),
             "max_wait_s": queue.max_wait_s,
@@ -249,7 +250,7 @@ def _with_blocker(late: Finding, blocker: Blocker) -> Finding:
         f"for {format_elapsed_seconds(run.running_s)}",
         fix=f"give {run.task} its own pool, or add slots; "
         f"only if that call's work can stay undone, stop it to free a slot: {cancel}",
-        remedies=(Remedy("terminate", run.task_id),),
+        remedies=(*late.remedies, Remedy("terminate", run.task_id)),
         commands=(cancel,),
     )
 

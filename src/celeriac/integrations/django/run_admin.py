@@ -11,6 +11,7 @@ from django.contrib.admin.views.main import ChangeList
 from django.http import HttpRequest, HttpResponse
 from msgspec.structs import replace
 
+from celeriac.control.broker import is_recorder_missing
 from celeriac.control.runs import History, recorded_states_of, workers_that_ran_task
 from celeriac.errors import RecordsError
 from celeriac.history.runs import label_masked_values
@@ -36,11 +37,13 @@ from celeriac.integrations.django.project import project_app, project_plan
 from celeriac.pending.states import state_word
 from celeriac.records import RunFilter, RunRecord
 from celeriac.records.run import RUN_STATES
-from celeriac.redaction import sanitize_line
+from celeriac.redaction import error_line, sanitize_line
 from celeriac.runtime import configured_plan
+from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
 
 #: The maximum length of the list. Older runs are reached with the time filter.
 MAX_LISTED_RUNS = 10_000
+_BROKER_TIMEOUT_S = 2.0
 
 
 @cache
@@ -260,11 +263,16 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
         return row
 
     def changelist_view(self, request: HttpRequest, extra_context: Any = None) -> HttpResponse:
-        """Show the list, with a warning if the plan does not record runs."""
+        """Show the list, with a warning if no runs are being recorded."""
         if not get_run_history().is_recording_enabled:
             self.message_user(
                 request, "No runs are recorded: add a table [records] to the plan.", messages.WARNING
             )
+        elif _is_recorder_missing():
+            warning = (
+                "No recorder is running, so new runs are not listed. Start one: manage.py celeriac recorder"
+            )
+            self.message_user(request, warning, messages.WARNING)
         return super().changelist_view(request, extra_context)
 
     @admin.display(description="task id")
@@ -274,7 +282,7 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
     @admin.display(description="task and error")
     def task_and_error(self, row: Run) -> str:
         """The task name and the first line of its latest error."""
-        return render_task_name_with_error(row.task, _format_run_error(row).partition("\n")[0])
+        return render_task_name_with_error(row.task, error_line(_format_run_error(row).partition("\n")[0]))
 
     @admin.display(description="last seen")
     def last_event_time(self, row: Run) -> str:
@@ -354,6 +362,16 @@ class TaskRunAdmin(ReadOnlyRecordsAdmin):
         """The last traceback."""
         run_error = row.seen.run.mishap
         return render_preformatted((run_error and run_error.traceback) or "-")
+
+
+def _is_recorder_missing() -> bool:
+    app = project_app()
+    try:
+        return call_with_timeout(
+            lambda: is_recorder_missing(configured_plan(app), lambda: app), _BROKER_TIMEOUT_S
+        )
+    except DeadlineExceeded:  # The history can be listed without the broker.
+        return False
 
 
 def _format_run_error(row: Run) -> str:
