@@ -23,7 +23,6 @@ from celery.utils.log import ColorFormatter
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
-from celeriac.flow.exceptions import Cancelled, TaskDeferred
 from celeriac.observe.log_files import MultiprocessRotatingFileHandler
 from celeriac.observe.log_records import escape_lines, escaped_record, escaped_traceback, redact_record
 from celeriac.observe.stdio import install_logged_streams
@@ -253,7 +252,11 @@ def omit_false_ignored_lines() -> None:
 
 
 def _is_true_of_task(record: logging.LogRecord) -> bool:
-    return not (record.msg is trace.LOG_IGNORED and isinstance(sys.exception(), TaskDeferred | Cancelled))
+    if record.msg is not trace.LOG_IGNORED:
+        return True
+    from celeriac.flow.exceptions import Cancelled, TaskDeferred  # noqa: PLC0415 - commands need no flow control
+
+    return not isinstance(sys.exception(), TaskDeferred | Cancelled)
 
 
 def _is_from_library(record: logging.LogRecord) -> bool:
