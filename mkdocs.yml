@@ -63,6 +63,7 @@ nav:
       - Circuit breakers: docs/how-to/circuit-breakers.md
   - Web frameworks:
       - Django: docs/how-to/django.md
+      - Test a Django project: docs/how-to/django-testing.md
       - Flask: docs/how-to/flask.md
       - FastAPI: docs/how-to/fastapi.md
   - Set up a broker:

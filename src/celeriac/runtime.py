@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from kombu.message import Message
 
     from celeriac.flow import FlowControl
+    from celeriac.message import TaskMessage
 
 #: The setting that holds the policies, so that the pickled app of a spawned pool process still has them.
 POLICIES_SETTING = "celeriac_policies"
@@ -58,6 +59,16 @@ class DeadLetterSink(Protocol):
         ...
 
 
+class SimulatedWorker(Protocol):
+    """What stands in for the workers and the outbox's relay in a test that has neither."""
+
+    def on_release(self) -> None:
+        """Note that blocked tasks may have been published, for which Celery sends no signal."""
+
+    def hold_until_commit(self, source: Any, messages: Sequence[TaskMessage]) -> None:
+        """Publish messages when the transaction of a session or a connection commits."""
+
+
 @dataclass(frozen=True)
 class Runtime:
     """Celeriac's state for one app, which is available as `app.celeriac`.
@@ -68,6 +79,7 @@ class Runtime:
         flow: The app's flow control.
         hooks: The registered hooks.
         change_schedule: Applies a change to a stored schedule that the outbox has held.
+        simulated_worker: Set by `celeriac.testing` during an inline or a manual test.
     """
 
     plan: Plan
@@ -75,6 +87,7 @@ class Runtime:
     flow: FlowControl | None = None
     hooks: HookList = field(default_factory=HookList)
     change_schedule: Callable[[Celery, bytes], None] | None = None
+    simulated_worker: SimulatedWorker | None = None
 
     @property
     def gate(self) -> FlowControl | None:

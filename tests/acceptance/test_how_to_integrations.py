@@ -44,7 +44,7 @@ def asked(made, code):
 @pytest.mark.full
 def test_code_samples_of_the_testing_page_run(project):
     made, _ = written(project, page("testing"))
-    pass_their_own_tests(made, 4)
+    pass_their_own_tests(made, 7)
 
 
 @pytest.mark.full

@@ -32,7 +32,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
         has_server: Clients reach it over a network. If not, it is a file, which connecting would create.
         is_local: Processes on other hosts cannot use it.
         is_in_process: Its messages never leave the process that sent them.
-        runs_inline: Sending a task runs it, so nothing may hold a message back for later.
         shares_server: Its server is the default store for results, and other stores there use its connection options.
         shares_database: Its SQL database can hold every other store, and its driver is a `DatabaseDriver`.
         uses_stock_lists: Its queues are the lists of kombu's Redis transport, so either transport can serve them.
@@ -78,7 +77,6 @@ class BrokerCapabilities(msgspec.Struct, frozen=True, kw_only=True):
     has_server: bool = True
     is_local: bool = False
     is_in_process: bool = False
-    runs_inline: bool = False
     shares_server: bool = False
     shares_database: bool = False
     uses_stock_lists: bool = False
@@ -239,8 +237,8 @@ SQS = BrokerCapabilities(
 )
 MEMORY = BrokerCapabilities(name="memory", is_local=True, is_in_process=True, transfers=False)
 FILESYSTEM = BrokerCapabilities(name="filesystem", is_local=True, transfers=False)
-#: The transport of `celeriac.testing`. A plan cannot name it, so it is not in the registry.
-INLINE = BrokerCapabilities(name="celeriac-inline", is_in_process=True, runs_inline=True)
+#: The transport of `celeriac.testing` on Windows. A plan cannot name it, so it is not in the registry.
+INLINE = BrokerCapabilities(name="celeriac-inline", is_in_process=True)
 
 
 class BrokerScheme(msgspec.Struct, frozen=True):

@@ -201,6 +201,11 @@ class _LeaderLoop:
         self._schedule_queue: DueTimeScheduleQueue | None = None
         self._last_tick_at = 0.0
 
+    @property
+    def next_due_at(self) -> float:
+        """When this loop next has work as the leader, in epoch seconds."""
+        return math.inf if self._schedule_queue is None else self._schedule_queue.next_due_at
+
     def tick(self) -> float:
         """Send one batch of due tasks if this process is the leader. Return how many seconds to sleep."""
         term = self.leadership.acquire_or_renew_lease()
@@ -299,6 +304,11 @@ class Scheduler(InMemoryBeatScheduler):
     def info(self) -> str:
         plan = app_plan_or_default(self.app)
         return f"    . lease -> {plan.name}/beat, {plan.beat.lease.total_seconds():g}s"
+
+    @property
+    def next_due_at(self) -> float:
+        """When the schedules that have been read are next due, in epoch seconds. Infinity means never."""
+        return min((loop.next_due_at for loop in self._loops), default=math.inf)
 
     def tick(self, *_: Any, **__: Any) -> float:
         """Send the due tasks if this process is the leader. Return how many seconds to sleep."""

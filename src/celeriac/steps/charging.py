@@ -9,6 +9,7 @@ from celeriac.flow.throttling.costs import whole_cost
 from celeriac.steps.runs.scopes import ASYNC, BLOCKING, Mode, drive
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.steps.waits import LONGEST_IN_PLACE_S
+from celeriac.system.clock import SYSTEM
 
 
 def charge_cost(**costs: float) -> None:
@@ -41,7 +42,10 @@ async def _charge(mode: Mode, costs: dict[str, float]) -> None:
     while refusal := await mode.request(partial(limited.request, charges)):
         if refusal.wait.total_seconds() > LONGEST_IN_PLACE_S and _may_defer(limited):
             raise refusal
-        await mode.pause(refusal.wait.total_seconds())
+        if SYSTEM.skip is None:
+            await mode.pause(refusal.wait.total_seconds())
+        else:
+            SYSTEM.skip(refusal.wait.total_seconds())
     OWN_CALL.set((limited, charges))
 
 

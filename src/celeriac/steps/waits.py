@@ -27,6 +27,7 @@ from celeriac.steps.runs.run import ResumableRun
 from celeriac.steps.runs.scopes import ASYNC, BLOCKING, Mode, Scope, drive
 from celeriac.steps.runs.suspending import LOOK_EVERY_S, Wait
 from celeriac.system.backoff import doubled_delay_s
+from celeriac.system.clock import SYSTEM
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -299,9 +300,8 @@ async def _attempt_in_scope(
 
 async def _back_off(steps: ResumableRun, mode: Mode, wait: Wait) -> None:
     left_s = wait.until - steps.now()
-    if 0 < left_s <= LONGEST_IN_PLACE_S and not (
-        steps.waits.has_slept(wait) or steps.session.broker.runs_inline
-    ):
+    is_simulated = SYSTEM.skip is not None
+    if 0 < left_s <= LONGEST_IN_PLACE_S and not (steps.waits.has_slept(wait) or is_simulated):
         await mode.pause(left_s)
     else:
         await _sleep_until(steps, mode, wait)

@@ -5,23 +5,27 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
 
 
-class Clock(NamedTuple):
+@dataclass(slots=True, eq=False)
+class Clock:
     """The machine's two clocks. They are passed as an argument so that tests can control them.
 
     Attributes:
         wall: Returns seconds since the epoch. This clock can jump.
         steady: Returns monotonic seconds since boot, which all processes on the machine share.
+        skip: Moves both clocks forward by some seconds. Only a simulated clock has it, and nothing sleeps on that.
     """
 
     wall: Callable[[], float] = time.time
     steady: Callable[[], float] = time.monotonic
+    skip: Callable[[float], None] | None = None
 
 
+#: `celeriac.testing` replaces its functions for the duration of a test.
 SYSTEM = Clock()
 
 

@@ -258,6 +258,25 @@ def _hiding_loop_from_other_greenlets(
         settrace(previous)
 
 
+@contextmanager
+def outside_event_loop() -> Iterator[None]:
+    """Let a block that blocks this thread's event loop behave as if there were none, so that it can run another."""
+    loop = asyncio._get_running_loop()
+    if loop is None:
+        yield
+        return
+    task = asyncio.current_task()
+    if task is not None:
+        asyncio._leave_task(loop, task)
+    asyncio._set_running_loop(None)
+    try:
+        yield
+    finally:
+        asyncio._set_running_loop(loop)
+        if task is not None:
+            asyncio._enter_task(loop, task)
+
+
 def _set_current_asyncio_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
     asyncio._set_running_loop(loop)
     asyncio._enter_task(loop, task)

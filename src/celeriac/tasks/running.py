@@ -59,6 +59,7 @@ from celeriac.steps.runs.output import OutputLedger
 from celeriac.steps.runs.run import ResumableRun, steps_of
 from celeriac.steps.runs.task_run import CURRENT_RUN, TaskRun
 from celeriac.streams.writing import continue_stream
+from celeriac.system.clock import SYSTEM
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RUNNING
@@ -507,6 +508,7 @@ def _wait_for_limits(run: RunContext, flow: FlowControl, message: TaskMessage, h
             blocks_holder = refusal.reason != "rate" and is_event_loop_running() and not is_main_thread()
             if not refusal.ends_soon or blocks_holder:
                 raise
-            time.sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
+            sleep = SYSTEM.skip or time.sleep
+            sleep(max(refusal.wait.total_seconds(), _INLINE_POLL_S))
         else:
             return

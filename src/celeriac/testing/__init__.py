@@ -1,7 +1,7 @@
 """Tools for testing a project's tasks.
 
-`bench` connects an app to a temporary broker, runs its tasks, and records what was sent, retried and dead-lettered.
-The pytest plugin provides the same as fixtures.
+`bench` connects an app to a temporary broker, runs its tasks, and records what was sent, run, retried and
+dead-lettered. The pytest plugin provides the same as fixtures.
 """
 
 from typing import TYPE_CHECKING
@@ -11,7 +11,7 @@ from celeriac.system.exports import lazy_exports
 if TYPE_CHECKING:
     from celeriac.testing.expect import DeadLetter, Expect, ExpectLetters
     from celeriac.testing.harness import Harness, Mode, bench
-    from celeriac.testing.journal import RetriedTask, SentTask
+    from celeriac.testing.journal import RanTask, RetriedTask, SentTask
 
 
 __all__ = [
@@ -20,6 +20,7 @@ __all__ = [
     "ExpectLetters",
     "Harness",
     "Mode",
+    "RanTask",
     "RetriedTask",
     "SentTask",
     "bench",

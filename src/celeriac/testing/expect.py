@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from typing import Any, Generic, TypeVar
 
 import msgspec
-from celery import Celery
 from kombu.utils import json
 
 from celeriac.control.letters import DeadLetterService, letter_filter
-from celeriac.plan import Plan
 
 Value = TypeVar("Value")
 
@@ -205,15 +202,3 @@ class ExpectLetters(Expect[DeadLetter]):
             traceback=letter.traceback,
             attempts=letter.attempts,
         )
-
-
-@contextmanager
-def open_dead_letter_assertions(
-    app: Celery, plan: Plan, within: float, drain: Callable[[], None]
-) -> Iterator[ExpectLetters]:
-    """Yield assertions about a test app's dead letters. The store is opened on first use."""
-    letters = DeadLetterService(plan, lambda: app)
-    try:
-        yield ExpectLetters(letters, within, drain)
-    finally:
-        letters.close()

@@ -2,29 +2,38 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Literal, get_args
 
-from celery import Celery
+from celery import Celery, signals
 from celery.canvas import Signature
 from celery.contrib.testing.worker import start_worker
+from celery.fixups.django import DjangoWorkerFixup
 
+from celeriac.app.pending.monitor import count_ready_tasks
+from celeriac.compat.celery import signal_receivers
+from celeriac.control.letters import DeadLetterService
 from celeriac.errors import TestingError
+from celeriac.history.background import record_task_history_in_background
 from celeriac.plan import Plan
 from celeriac.runtime import runtime_of
 from celeriac.system.posix import require_posix
-from celeriac.testing import inline
-from celeriac.testing.expect import Expect, ExpectLetters, open_dead_letter_assertions
-from celeriac.testing.inline import run_tasks_inline
-from celeriac.testing.journal import RetriedTask, SentAndRetriedTaskJournal, SentTask
+from celeriac.testing.expect import Expect, ExpectLetters
+from celeriac.testing.journal import RanTask, RetriedTask, SentAndRetriedTaskJournal, SentTask
+from celeriac.testing.outbox import warning_of_test_transaction
 from celeriac.testing.process import run_worker_subprocess
 from celeriac.testing.redirect import redirect_app_to_temporary_stores
 from celeriac.testing.resuming import ResumptionCheck
+from celeriac.testing.simulation import MAX_ROUNDS, Simulation, simulating_worker
+from celeriac.units import parse_duration
 
-Mode = Literal["inline", "worker", "process"]
+Mode = Literal["inline", "manual", "worker", "process"]
 #: How long an assertion waits for a worker.
 _TIMEOUT_S = 10.0
 
@@ -40,7 +49,9 @@ class Harness:
         sent: Assertions about the tasks that were sent.
         retried: Assertions about retries.
         letters: Assertions about dead letters.
-        drain: Runs queued tasks that this app did not send. It only has an effect in inline mode.
+        drain: Runs the queued tasks, and skips time until no delayed one is left. It sends no schedule, and does
+            not wait for a timeout. With a real worker, it does nothing.
+        ran: Assertions about the attempts that have ended.
     """
 
     app: Celery
@@ -50,6 +61,58 @@ class Harness:
     retried: Expect[RetriedTask]
     letters: ExpectLetters
     drain: Callable[[], None]
+    ran: Expect[RanTask] = field(default_factory=lambda: Expect("run", list, 0.0))
+    _simulation: Simulation | None = field(default=None, repr=False)
+
+    def run(self, *, queue: str | None = None, limit: int | None = None) -> int:
+        """Run the calls that are due, and those that they send, without moving the clock.
+
+        Args:
+            queue: Runs only the calls in this queue.
+            limit: Stops after this many messages. One whose task is deferred or suspended also counts.
+
+        Returns:
+            The number of messages.
+
+        Raises:
+            TestingError: If the test has a real worker, the queue is unknown, or the tasks never end.
+        """
+        __tracebackhide__ = True
+        return self._require_simulation("run").run(queue, limit)
+
+    def advance(self, duration: str | timedelta | float) -> None:
+        """Move the clock forward, and run every call, timeout and schedule at the time when it is due.
+
+        Args:
+            duration: A text such as "24h", a `timedelta`, or seconds.
+
+        Raises:
+            TestingError: If the test has a real worker, the duration is invalid, or the tasks never end.
+        """
+        __tracebackhide__ = True
+        self._require_simulation("advance").advance_to(time.time() + _seconds_of(duration))
+
+    def advance_to(self, moment: datetime) -> None:
+        """Like `advance`, up to a `datetime` that has a time zone and is not in the past."""
+        __tracebackhide__ = True
+        simulation = self._require_simulation("advance_to")
+        now = datetime.now(UTC)
+        if not isinstance(moment, datetime) or moment.utcoffset() is None or moment < now:
+            raise TestingError(
+                "TEST-021",
+                f"the clock cannot advance from {now.isoformat()} to {moment!r}.",
+                fix="pass a later datetime that has a time zone. To start at a fixed date, use time_machine.travel",
+            )
+        simulation.advance_to(moment.timestamp())
+
+    def _require_simulation(self, method: str) -> Simulation:
+        if self._simulation is None:
+            raise TestingError(
+                "TEST-020",
+                f"{method}() cannot control a real worker or its clock.",
+                fix='use the test mode "manual"',
+            )
+        return self._simulation
 
     def assert_resumable(
         self,
@@ -74,13 +137,13 @@ class Harness:
 
         Raises:
             AssertionError: If the result, the state, the steps or the number of a loop's items differ.
-            TestingError: If the mode is not "inline", or `call` is not one call of a task.
+            TestingError: If the test has a real worker, or `call` is not one call of a task.
         """
         __tracebackhide__ = True
-        if self.drain is _do_nothing:
+        if self._simulation is None:
             raise TestingError(
                 "TEST-010",
-                "tasks can be interrupted at their checkpoints only in inline mode.",
+                "tasks can be interrupted at their checkpoints only in inline mode and manual mode.",
                 fix='remove the mode from the test\'s "celeriac" marker',
             )
         return ResumptionCheck(call, self.drain, reset, state, events or {}).run()
@@ -95,18 +158,20 @@ def bench(
     pool: str | None = None,
     app_path: str | None = None,
     project: Plan | None = None,
+    max_rounds: int = MAX_ROUNDS,
 ) -> Iterator[Harness]:
     """Connect an app to a temporary broker and run its tasks until the `with` block ends.
 
     Args:
         app: The Celery app.
         folder: A directory for the broker, results and records.
-        mode: "inline" runs tasks in the sending thread, "worker" on a worker thread, and "process" in a worker
-            process.
+        mode: "inline" runs tasks in the sending thread, "manual" when the test asks for it, "worker" on a worker
+            thread, and "process" in a worker process.
         pool: The pool that a worker process runs. By default, it consumes every queue.
         app_path: The import path of the app for a worker process, as for `celery -A`. By default, the process
             creates the app from the plan.
         project: The plan that locates the project's modules. Defaults to the app's plan.
+        max_rounds: How often in a row a task may retry, wait or send another task before the test fails.
 
     Raises:
         TestingError: If the mode or pool is unknown, or the worker does not start.
@@ -120,6 +185,7 @@ def bench(
         )
     if mode != "inline":
         require_posix(f'the test mode "{mode}"')
+    is_simulated = mode in ("inline", "manual")
     project_plan: Plan = project or runtime_of(app).plan
     if pool is not None and (mode != "process" or pool not in project_plan.pools):
         raise TestingError(
@@ -129,32 +195,79 @@ def bench(
             fix='write celeriac("process", pool="…") with a known pool',
         )
     with ExitStack() as stack:
-        is_inline = mode == "inline"
-        if is_inline:
-            inline.clear_inline_broker()
-        plan = stack.enter_context(
-            redirect_app_to_temporary_stores(app, folder, inline.INLINE_URL if is_inline else None)
-        )
         journal = SentAndRetriedTaskJournal(folder / "journal")
         stack.callback(journal.start_recording())
-        within = 0.0 if is_inline else _TIMEOUT_S
-        drain: Callable[[], None] = _do_nothing
-        if is_inline:
-            drain = stack.enter_context(run_tasks_inline(app))
-        elif mode == "worker":
+        if is_simulated:
+            worker = stack.enter_context(simulating_worker(app, folder, mode == "inline", max_rounds))
+            yield _simulated_harness(app, folder, journal, worker)
+            return
+        plan = stack.enter_context(redirect_app_to_temporary_stores(app, folder))
+        wait_until_listening = stack.enter_context(
+            record_task_history_in_background(plan, app, count_ready_tasks)
+        )
+        wait_until_listening()
+        stack.enter_context(warning_of_test_transaction())
+        if mode == "worker":
+            stack.callback(_disconnect_django_fixup)
             stack.enter_context(start_worker(app, perform_ping_check=False, pool="solo"))
         else:
             stack.enter_context(run_worker_subprocess(project_plan, app_path, folder, pool))
-        letters = stack.enter_context(open_dead_letter_assertions(app, plan, within, drain))
+        letters = stack.enter_context(closing(DeadLetterService(plan, lambda: app)))
         yield Harness(
             app=app,
             plan=plan,
             folder=folder,
-            sent=Expect("sent", journal.sent_tasks, within),
-            retried=Expect("retried", journal.retried_tasks, within),
-            letters=letters,
-            drain=drain,
+            sent=Expect("sent", journal.sent_tasks, _TIMEOUT_S),
+            ran=Expect("run", journal.ran_tasks, _TIMEOUT_S),
+            retried=Expect("retried", journal.retried_tasks, _TIMEOUT_S),
+            letters=ExpectLetters(letters, _TIMEOUT_S, _do_nothing),
+            drain=_do_nothing,
         )
+
+
+def _simulated_harness(
+    app: Celery, folder: Path, journal: SentAndRetriedTaskJournal, worker: Simulation
+) -> Harness:
+    def committed_calls() -> list[SentTask]:
+        return [call for call in journal.sent_tasks() if call.id not in worker.outbox.uncommitted_ids]
+
+    return Harness(
+        app=app,
+        plan=runtime_of(app).plan,
+        folder=folder,
+        sent=Expect("sent", committed_calls, 0.0),
+        ran=Expect("run", journal.ran_tasks, 0.0),
+        retried=Expect("retried", journal.retried_tasks, 0.0),
+        letters=ExpectLetters(worker.letters, 0.0, worker.on_release),
+        drain=worker.drain,
+        _simulation=worker,
+    )
+
+
+def _disconnect_django_fixup() -> None:
+    """Keep a worker that has ended from closing the database connections of later tests, around each of their tasks."""
+    for signal in (signals.task_prerun, signals.task_postrun, signals.worker_process_init):
+        for receiver in signal_receivers(signal):
+            if isinstance(getattr(receiver, "__self__", None), DjangoWorkerFixup):
+                signal.disconnect(receiver)
+
+
+def _seconds_of(duration: object) -> float:
+    seconds = math.nan
+    if isinstance(duration, str):
+        with suppress(ValueError):
+            seconds = parse_duration(duration).total_seconds()
+    elif isinstance(duration, timedelta):
+        seconds = duration.total_seconds()
+    elif isinstance(duration, int | float):
+        seconds = duration
+    if not 0 <= seconds < math.inf:
+        raise TestingError(
+            "TEST-021",
+            f"the clock cannot advance by {duration!r}.",
+            fix='pass a text such as "24h", a timedelta or seconds, and nothing negative',
+        )
+    return seconds
 
 
 def _do_nothing() -> None:

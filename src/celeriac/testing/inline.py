@@ -1,61 +1,22 @@
-"""The inline test mode, in which a task has finished by the time the call that sent it returns.
-
-Unlike Celery's eager mode, it serializes a real message and runs it with Celeriac's `Request` on the solo pool, so
-retries, dead letters, results, chains and chords all work. It differs from production in two ways: retries and
-delayed tasks run immediately, and time limits are not enforced.
-"""
+"""Runs the messages that an app's broker has ready, for tests that set up their own stores and clock."""
 
 from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from typing import Any
 
-from celery import Celery, signals
+from celery import Celery
 from celery.concurrency.solo import TaskPool
 from celery.worker import state
 from celery.worker.request import create_request_cls
 from kombu.entity import Queue
-from kombu.transport import TRANSPORT_ALIASES, memory, virtual
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.flow import get_flow_control
 from celeriac.message.validation import validate_task_message
 from celeriac.security import message_guard_of
 from celeriac.worker.request import extend_custom_request_classes
-
-#: The value of CELERY_BROKER_URL during an inline test.
-INLINE_URL = "celeriac-inline://"
-
-# kombu finds the transport for a URL scheme only through this table.
-TRANSPORT_ALIASES.setdefault("celeriac-inline", "celeriac.testing.inline:InlineTransport")
-
-
-class InlineChannel(memory.Channel):
-    """A channel to this process's in-memory queues."""
-
-    queues: dict[str, Any] = {}  # noqa: RUF012 - kombu's own declares it so
-
-    def close(self) -> None:
-        """Close the channel without emptying the queues."""
-        virtual.Channel.close(self)
-
-
-class InlineTransport(memory.Transport):
-    """The transport of `celeriac-inline://`."""
-
-    Channel = InlineChannel
-    global_state = virtual.BrokerState()
-    driver_name = "celeriac-inline"
-
-
-def clear_inline_broker() -> None:
-    """Delete all in-memory queues and bindings."""
-    InlineChannel.queues.clear()
-    InlineTransport.global_state.clear()
-
 
 _HOSTNAME = "inline@tests"
 _UID = "celeriac.testing.inline"
@@ -146,20 +107,3 @@ class InlineWorker:
             return
         state.task_reserved(request)
         request.execute_using_pool(self._pool)
-
-
-@contextmanager
-def run_tasks_inline(app: Celery) -> Iterator[Callable[[], None]]:
-    """Run tasks inline during the block, and yield a function that runs any tasks that are still queued.
-
-    An error in the worker itself, as opposed to a task, is raised when the block ends.
-    """
-    worker = InlineWorker(app)
-    signals.after_task_publish.connect(worker.run_task_after_publish, weak=False, dispatch_uid=_UID)
-    try:
-        yield worker.run_queued_tasks
-    finally:
-        signals.after_task_publish.disconnect(dispatch_uid=_UID)
-        worker.close()
-    if worker.worker_error is not None:
-        raise worker.worker_error

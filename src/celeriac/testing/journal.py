@@ -1,18 +1,20 @@
-"""Records the tasks that any process of a test sends or retries."""
+"""Records the tasks that any process of a test sends, runs or retries."""
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from celery import signals
+from celery import signals, states
 from kombu.utils import json
 
 from celeriac.message import TaskMessage
-from celeriac.message.attempt import is_retry
+from celeriac.message.attempt import is_retry, was_deferred
 
 _UID = "celeriac.testing.journal"
 
@@ -55,6 +57,23 @@ class RetriedTask(msgspec.Struct, frozen=True, kw_only=True):
     message: str
 
 
+class RanTask(msgspec.Struct, frozen=True, kw_only=True):
+    """An attempt in which a task's function returned or raised. A deferral or a suspension is not one.
+
+    Attributes:
+        args: The positional arguments, after a JSON round trip. A batch has one, the list of its calls.
+        state: "SUCCESS", "FAILURE" or "RETRY".
+        at: When the attempt ended, on the test's clock.
+    """
+
+    task: str
+    id: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    state: str
+    at: datetime
+
+
 class SentAndRetriedTaskJournal:
     """A JSON Lines file that all processes of a test append to."""
 
@@ -70,12 +89,18 @@ class SentAndRetriedTaskJournal:
         """Return the retries in order."""
         return [RetriedTask(**entry) for kind, entry in self._read_entries() if kind == "retried"]
 
+    def ran_tasks(self) -> list[RanTask]:
+        """Return the attempts in the order in which they ended."""
+        entries = (entry for kind, entry in self._read_entries() if kind == "ran")
+        return [RanTask(at=datetime.fromtimestamp(entry.pop("at"), UTC), **entry) for entry in entries]
+
     def start_recording(self) -> Callable[[], None]:
         """Start recording this process and its children. Return a function that stops the recording."""
         watched = (
             (signals.before_task_publish, self._remember_priority_before_publish),
             (signals.after_task_publish, self._record_sent_task),
             (signals.task_retry, self._record_retry),
+            (signals.task_postrun, self._record_attempt),
         )
         for signal, handler in watched:
             signal.connect(handler, weak=False, dispatch_uid=f"{_UID}.{id(self)}")
@@ -91,7 +116,7 @@ class SentAndRetriedTaskJournal:
 
     def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
         message = TaskMessage(headers=headers)
-        if is_retry(headers) or message.merged_into or message.resume:
+        if is_retry(headers) or was_deferred(headers) or message.merged_into or message.resume:
             return
         self._append_entry(
             "sent",
@@ -117,6 +142,20 @@ class SentAndRetriedTaskJournal:
             exception=f"{type(error).__module__}.{type(error).__qualname__}",
             message=str(error),
         )
+
+    def _record_attempt(
+        self, sender: Any, task_id: str, args: Any, kwargs: Any, state: str | None, **_: Any
+    ) -> None:
+        if state in (states.SUCCESS, states.FAILURE, states.RETRY):
+            self._append_entry(
+                "ran",
+                task=sender.name,
+                id=task_id,
+                args=list(args or ()),
+                kwargs=dict(kwargs or {}),
+                state=state,
+                at=time.time(),
+            )
 
     def _append_entry(self, kind: str, **entry: Any) -> None:
         with self.path.open("a") as file:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from celeriac.plan import Plan
     from celeriac.testing.expect import Expect, ExpectLetters
     from celeriac.testing.harness import Harness
-    from celeriac.testing.journal import RetriedTask, SentTask
+    from celeriac.testing.journal import RanTask, RetriedTask, SentTask
 
 _MARKER = "celeriac"
 
@@ -40,7 +40,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        'celeriac(mode="inline", pool=None): run the tasks inline, on a "worker" in a thread, or in a worker "process"',
+        'celeriac(mode="inline", pool=None, max_rounds=1000): run the tasks "inline", by "manual" calls, '
+        'on a "worker" in a thread, or in a worker "process"',
     )
 
 
@@ -89,7 +90,6 @@ def celeriac_bench(
     from celeriac.tasks import Runtime
     from celeriac.testing.harness import bench
 
-    mode, pool = _read_mode_and_pool_from_marker(request.node)
     app: Any = celeriac_app
     if not isinstance(getattr(app, "celeriac", None), Runtime):
         adopt(app, celeriac_plan)
@@ -98,7 +98,7 @@ def celeriac_bench(
     folder.mkdir()
     path = request.config.getini("celeriac_app") or celeriac_plan.app
     project = replace(app.celeriac.plan, folder=celeriac_plan.folder, source=celeriac_plan.source)
-    with bench(app, folder, mode, pool=pool, app_path=path, project=project) as harness:
+    with bench(app, folder, app_path=path, project=project, **_read_marker(request.node)) as harness:
         yield harness
 
 
@@ -106,6 +106,12 @@ def celeriac_bench(
 def celeriac_sent(celeriac_bench: Harness) -> Expect[SentTask]:
     """Assertions about sent tasks: `celeriac_sent.one("shop.pay", args=(5,), queue="low")`."""
     return celeriac_bench.sent
+
+
+@pytest.fixture
+def celeriac_ran(celeriac_bench: Harness) -> Expect[RanTask]:
+    """Assertions about the attempts that have ended: `celeriac_ran.one("shop.pay", state="SUCCESS")`."""
+    return celeriac_bench.ran
 
 
 @pytest.fixture
@@ -133,10 +139,10 @@ def _celeriac_marked(request: pytest.FixtureRequest) -> None:
         request.getfixturevalue("celeriac_bench")
 
 
-def _read_mode_and_pool_from_marker(item: Any) -> tuple[str, str | None]:
-    """Return the mode and pool from a test's marker."""
+def _read_marker(item: Any) -> dict[str, Any]:
+    """Return the arguments of `bench` that a test's marker gives."""
     marker = item.get_closest_marker(_MARKER)
     if marker is None:
-        return "inline", None
+        return {}
     args = dict(zip(("mode", "pool"), marker.args, strict=False)) | marker.kwargs
-    return args.get("mode", "inline"), args.get("pool")
+    return {name: args[name] for name in ("mode", "pool", "max_rounds") if name in args}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace as replaced
 from pathlib import Path
@@ -18,7 +18,9 @@ from celeriac.compat.configuration import write_settings
 from celeriac.deadletters import LetterPublisher
 from celeriac.payloads import install_payload_store
 from celeriac.plan import Outbox, Plan
+from celeriac.plan.brokers import capabilities_of
 from celeriac.runtime import attach_runtime, runtime_of
+from celeriac.worker.run_log import forget_run_log
 
 #: These variables override the app's settings, so a test can never reach the project's real broker.
 BROKER_VARIABLES = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
@@ -32,13 +34,13 @@ def temporary_sqlite_broker_url(folder: Path) -> str:
     return f"sqlite:///{folder / _BROKER}"
 
 
-def plan_with_stores_in_folder(plan: Plan, folder: Path, broker: str | None = None) -> Plan:
-    """Return a copy of the plan that stores all of its data in `folder`. `broker` defaults to an SQLite file there."""
+def plan_with_stores_in_folder(plan: Plan, folder: Path) -> Plan:
+    """Return a copy of the plan that stores all of its data in `folder`."""
     # The outbox belongs to the application's transactions, so it stays in a PostgreSQL broker's database.
     outbox = None if plan.outbox_url is None else Outbox(database=plan.outbox_url)
     return replace(
         plan,
-        broker=broker or temporary_sqlite_broker_url(folder),
+        broker=temporary_sqlite_broker_url(folder),
         brokers=(),
         results=f"sqlite:///{folder / _RESULTS}",
         state=f"sqlite:///{folder / _RECORDS}",
@@ -51,16 +53,26 @@ def plan_with_stores_in_folder(plan: Plan, folder: Path, broker: str | None = No
 
 
 @contextmanager
-def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | None = None) -> Iterator[Plan]:
-    """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan."""
+def redirect_app_to_temporary_stores(
+    app: Celery, folder: Path, adapt: Callable[[Plan], Plan] | None = None
+) -> Iterator[Plan]:
+    """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan.
+
+    Args:
+        adapt: Changes the plan for a test that has no worker.
+    """
     before = runtime_of(app)
-    plan = plan_with_stores_in_folder(before.plan, folder, broker)
+    plan = plan_with_stores_in_folder(before.plan, folder)
+    if adapt is not None:
+        plan = adapt(plan)
     environ = {
-        **dict.fromkeys(BROKER_VARIABLES, broker or temporary_sqlite_broker_url(folder)),
+        **dict.fromkeys(BROKER_VARIABLES, plan.broker),
         RESULTS_VARIABLE: f"sqlite:///{folder / _RESULTS}",
     }
     settings = {
-        "broker_transport_options": {} if broker else broker_transport_options_from_plan(plan),
+        "broker_transport_options": broker_transport_options_from_plan(plan)
+        if capabilities_of(plan.broker).is_ours
+        else {},
         "broker_transport": None,
         "broker_use_ssl": False,
         "task_always_eager": False,
@@ -76,6 +88,7 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
     app.set_current()
     app.set_default()
     disconnect_app(app)
+    forget_run_log(app)
     try:
         yield plan
     finally:
@@ -90,3 +103,4 @@ def redirect_app_to_temporary_stores(app: Celery, folder: Path, broker: str | No
         install_payload_store(app, before.plan)
         set_default_and_current_apps(*saved_apps)
         disconnect_app(app)
+        forget_run_log(app)

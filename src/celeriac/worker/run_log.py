@@ -285,3 +285,8 @@ _LOGS: weakref.WeakKeyDictionary[Celery, RunLog] = weakref.WeakKeyDictionary()
 def run_log_of(app: Celery) -> RunLog:
     """Return an app's run log."""
     return _LOGS.get(app) or _LOGS.setdefault(app, RunLog(app))
+
+
+def forget_run_log(app: Celery) -> None:
+    """Drop an app's run log, because the app has changed its broker."""
+    _LOGS.pop(app, None)

@@ -221,10 +221,13 @@ def test_scoped_sessions_connections_and_async_sessions_are_accepted(
     eventually(lambda: _rows(engine) == 0)
 
 
-def test_inline_tests_run_tasks_immediately(database: str, engine: Engine, tmp_path: Path) -> None:
+def test_inline_tests_run_tasks_after_the_commit(database: str, engine: Engine, tmp_path: Path) -> None:
     app = _app(database, tmp_path)
-    with bench(app, tmp_path / "bench", "inline"), Session(engine) as session, celeriac.outbox(session):
-        assert app.tasks["shop.add"].delay(1, 2).get(timeout=1) == 3
+    with bench(app, tmp_path / "bench", "inline"):
+        with Session(engine) as session, session.begin(), celeriac.outbox(session):
+            result = app.tasks["shop.add"].delay(1, 2)
+            assert result.state == "PENDING"
+        assert result.result == 3
 
 
 def test_outbox_preserves_the_call_options(

@@ -63,6 +63,10 @@ class HeldPermitLeases:
         """Start renewing permits."""
         self._loop.start()
 
+    def stop(self) -> None:
+        """Stop renewing until the next permit is acquired."""
+        self._loop.stop()
+
     def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
         """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
         store = self._context.permits

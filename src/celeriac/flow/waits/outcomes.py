@@ -84,6 +84,9 @@ class TaskOutcomeRecorder:
         self._unreported.append(_TaskOutcome(task_id, state, has_result, time.monotonic()))
         if not has_result:
             self._unstored_at = time.monotonic()
+        self._start_reporting()
+
+    def _start_reporting(self) -> None:
         if not self._loop.is_running:
             self._loop.start()
             signals.worker_process_shutdown.connect(self._report_before_exit)

@@ -20,6 +20,7 @@ from celeriac.flow.waits.mailboxes import TELL_TASK, Mailboxes
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.message.dependencies import AwaitedEvent
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
+from celeriac.runtime import runtime_of
 from celeriac.units import parse_duration
 
 __all__ = ["TELL_TASK", "event_codec", "register_emit_event_task", "tell", "validated_event", "wait_for"]
@@ -94,6 +95,8 @@ def tell(event: str, *, key: object = "", value: object = None, app: Celery | No
     if flow.context.store_may_be_unreachable_for_workers and not is_any_worker_sweeping_store(flow.context):
         # The waiting tasks are in the store of a worker on another machine.
         send_to_worker()
+    if (simulated := runtime_of(target_app).simulated_worker) is not None:
+        simulated.on_release()
     return released
 
 

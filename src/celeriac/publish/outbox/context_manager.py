@@ -8,7 +8,6 @@ from typing import Any, ParamSpec, TypeVar
 
 from celeriac.errors import SendingError
 from celeriac.message import TaskMessage
-from celeriac.plan.brokers import capabilities_of
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SCHEDULE_CHANGE, is_new_task_message
 from celeriac.publish.outbox.relay import get_relay
 from celeriac.publish.outbox.transactions import (
@@ -16,6 +15,7 @@ from celeriac.publish.outbox.transactions import (
     CallerTransaction,
     wrap_caller_transaction,
 )
+from celeriac.runtime import runtime_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -99,9 +99,11 @@ class _TransactionMessageStore:
         """Write messages in the transaction, or return False if they must be published immediately."""
         if not self.is_open or not all(_belongs_in_outbox(app, message) for message in messages):
             return False
-        if capabilities_of(str(app.conf.broker_url)).runs_inline:
-            return False
-        self.transaction.insert_messages(messages, get_relay(app))
+        simulated = runtime_of(app).simulated_worker
+        if simulated is None:
+            self.transaction.insert_messages(messages, get_relay(app))
+        else:
+            simulated.hold_until_commit(self.transaction.source, messages)
         return True
 
 

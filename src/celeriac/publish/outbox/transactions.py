@@ -44,6 +44,10 @@ _RELAYS = f"{NAME}.relays"
 class CallerTransaction(Protocol):
     """The caller's database transaction."""
 
+    @property
+    def source(self) -> Any:
+        """The session or the connection that runs it."""
+
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         """Insert messages, and wake the relay when the transaction commits.
 
@@ -146,10 +150,10 @@ def _to_outbox_row(message: TaskMessage) -> dict[str, Any]:
 
 class _SqlAlchemyConnectionTransaction:
     def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+        self.source = connection
 
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
-        connection = self._connection
+        connection = self.source
         wakeup = _wakeups.setdefault(connection, {}).setdefault(relay, RelayWakeup(relay))
         _insert_now_or_defer(connection, _UninsertedMessages(messages, wakeup))
         if not event.contains(connection, "commit", _wake_relays_when_commit_finishes):
@@ -158,10 +162,10 @@ class _SqlAlchemyConnectionTransaction:
 
 class _SqlAlchemySessionTransaction:
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self.source = session
 
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
-        session = self._session
+        session = self.source
         try:
             bind = session.get_bind(**_BIND_ARGUMENTS)
         except UnboundExecutionError as error:
@@ -198,13 +202,13 @@ class _DjangoTransaction:
 
         self._alias = alias
         self._at = f'settings.DATABASES["{alias}"]'
-        self._connection = connections[alias]
+        self.source = connections[alias]
         self._on_commit = transaction.on_commit
         self._require_transaction()
 
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         self._require_transaction()
-        connection = self._connection
+        connection = self.source
         wakeup = RelayWakeup(relay)
         address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
         lookup_cache = _django_caches.setdefault((self._alias, *address), {})
@@ -220,15 +224,15 @@ class _DjangoTransaction:
         self._on_commit(wakeup.wake_relay, using=self._alias)
 
     def _require_transaction(self) -> None:
-        if self._connection.vendor not in KINDS:
-            raise unsupported_database_error(self._connection.vendor, self._at)
-        if not self._connection.in_atomic_block:
+        if self.source.vendor not in KINDS:
+            raise unsupported_database_error(self.source.vendor, self._at)
+        if not self.source.in_atomic_block:
             raise _no_transaction_error(self._at, "put celeriac.outbox() inside `with transaction.atomic():`")
 
 
 class _PsycopgTransaction:
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
+        self.source = connection
         self._require_transaction()
 
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
@@ -236,13 +240,13 @@ class _PsycopgTransaction:
         from psycopg.rows import tuple_row  # noqa: PLC0415
 
         self._require_transaction()
-        batch = _psycopg_batch(self._connection, messages, relay)
+        batch = _psycopg_batch(self.source, messages, relay)
         # The connection's own cursors may use other placeholders or row types.
-        with Cursor(self._connection, row_factory=tuple_row) as cursor:
-            _insert_with_psycopg(self._connection, cursor, batch)
+        with Cursor(self.source, row_factory=tuple_row) as cursor:
+            _insert_with_psycopg(self.source, cursor, batch)
 
     def _require_transaction(self) -> None:
-        if self._connection.autocommit and _has_no_open_transaction(self._connection):
+        if self.source.autocommit and _has_no_open_transaction(self.source):
             raise _no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
 
 
@@ -254,7 +258,7 @@ class AsyncPsycopgTransaction:
     """
 
     def __init__(self, connection: Any) -> None:
-        self._connection = connection
+        self.source = connection
         self._depth = transaction_depth(connection)
         self._batches: list[_UninsertedMessages] = []
         if not self._depth:
@@ -264,21 +268,21 @@ class AsyncPsycopgTransaction:
 
     def insert_messages(self, messages: Sequence[TaskMessage], relay: OutboxRelay) -> None:
         """Keep messages for `flush`, or raise SEND-025 if they were sent in another transaction block."""
-        if transaction_depth(self._connection) != self._depth:
+        if transaction_depth(self.source) != self._depth:
             raise SendingError(
                 "SEND-025",
                 "the task was sent in a savepoint that began after outbox(), whose rollback would not remove it.",
                 at="celeriac.outbox()",
                 fix="open another `async with celeriac.outbox(connection):` inside that transaction block",
             ).ending_with("Nothing was sent.")
-        self._batches.append(_psycopg_batch(self._connection, messages, relay))
+        self._batches.append(_psycopg_batch(self.source, messages, relay))
 
     async def flush(self) -> None:
         """Insert the collected messages, unless the transaction has failed and can only be rolled back."""
         from psycopg import AsyncCursor  # noqa: PLC0415 - psycopg is optional
         from psycopg.rows import tuple_row  # noqa: PLC0415
 
-        connection = self._connection
+        connection = self.source
         if not self._batches or connection.info.transaction_status.name in ("INERROR", "UNKNOWN"):
             return
         async with AsyncCursor(connection, row_factory=tuple_row) as cursor:

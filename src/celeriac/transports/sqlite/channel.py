@@ -146,6 +146,11 @@ class Channel(LeasingChannel, PublishingChannel):
             )
         return (owner, found[0]) if found else None
 
+    def next_fetch_time(self, queues: Sequence[str]) -> float | None:
+        """Return the present time if one of the queues has a ready message, or else when the first is due."""
+        with self.store.read_connection() as db:
+            return messages.next_fetch_time(db, queues, self.connection.clock.wall())
+
     # Acknowledging.
 
     def held_message_for_tag(self, delivery_tag: str) -> tuple[int, int]:

@@ -1,0 +1,49 @@
+"""Beat for a test: the real scheduler, which ticks only when it is asked to."""
+
+from __future__ import annotations
+
+import math
+import time
+
+from celery import Celery
+
+from celeriac.runtime import runtime_of
+from celeriac.schedule.scheduler import Scheduler
+from celeriac.system.clock import SYSTEM, Clock
+
+#: Longer than the intervals at which the scheduler looks for changed schedules.
+_POLL_S = 60.0
+
+
+class SimulatedBeat:
+    """Sends an app's planned, coded and stored schedules.
+
+    Attributes:
+        next_due_at: When a schedule is next due, as of the last tick.
+    """
+
+    def __init__(self, app: Celery) -> None:
+        self._app = app
+        self._scheduler: Scheduler | None = None
+        self._polls = 0
+        self.next_due_at = math.inf
+
+    def look_for_changes(self) -> None:
+        """Make the next tick read the schedules that have changed, although no time may have passed."""
+        self._polls += 1
+        self.next_due_at = 0.0
+
+    def tick(self) -> None:
+        """Send the schedules that are due."""
+        if self._scheduler is None:
+            clock = Clock(SYSTEM.wall, lambda: SYSTEM.steady() + self._polls * _POLL_S)
+            schedule_file = runtime_of(self._app).plan.folder / "beat"
+            self._scheduler = Scheduler(self._app, clock=clock, schedule_filename=str(schedule_file))
+        while self.next_due_at <= time.time():
+            self._scheduler.tick()
+            self.next_due_at = self._scheduler.next_due_at
+
+    def close(self) -> None:
+        """Close the scheduler's connections."""
+        if self._scheduler is not None:
+            self._scheduler.close()

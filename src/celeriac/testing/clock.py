@@ -1,0 +1,92 @@
+"""The clock of a test, which Celeriac, Celery and the application all read.
+
+time-machine moves it. If the test already uses time-machine or freezegun, the clock of that library is moved instead,
+because only the innermost replacement of `time.time` has an effect.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from unittest.mock import patch
+
+from celeriac.system.clock import SYSTEM
+
+
+class SimulatedClock:
+    """Moves `time.time` and `datetime.now`, and makes the temporary stores follow them until it is closed."""
+
+    def __init__(self) -> None:
+        self._stack = ExitStack()
+        self._travel = self._stack.enter_context(ExitStack())
+        self._is_travelling = False
+        self._skipped = timedelta()
+        # A store in a file measures time on the monotonic clock, which time-machine leaves alone.
+        booted_at = time.time() - SYSTEM.steady()
+        self._stack.enter_context(
+            patch.multiple(SYSTEM, wall=_read_wall, steady=lambda: time.time() - booted_at, skip=self.skip)
+        )
+
+    def close(self) -> None:
+        """Return to the real time."""
+        self._stack.close()
+
+    def stop(self) -> None:
+        """Let time pass only when it is skipped, unless the test controls the clock itself."""
+        if _find_shifter() is None:
+            self._start_travel(tick=False)
+
+    def skip(self, seconds: float) -> None:
+        """Move the clock forward."""
+        if seconds <= 0:
+            return
+        shift = _find_shifter() or self._start_travel(tick=True)
+        step = timedelta(microseconds=math.ceil(seconds * 1e6))
+        shift(step)
+        self._skipped += step
+
+    @contextmanager
+    def returning(self) -> Iterator[None]:
+        """Take back the time that is skipped during the block."""
+        was_travelling = self._is_travelling
+        skipped_before = self._skipped
+        try:
+            yield
+        finally:
+            if self._is_travelling and not was_travelling:
+                self._travel.close()
+                self._is_travelling = False
+            elif self._skipped != skipped_before and (shift := _find_shifter()):
+                shift(skipped_before - self._skipped)
+            self._skipped = skipped_before
+
+    def _start_travel(self, *, tick: bool) -> Callable[[timedelta], object]:
+        import time_machine  # noqa: PLC0415 - it imports pytest, and most inline tests skip nothing
+
+        # A whole number of microseconds survives the conversions to and from `datetime`.
+        traveller = self._travel.enter_context(time_machine.travel(round(time.time(), 6), tick=tick))
+        self._is_travelling = True
+        return traveller.shift
+
+
+def _read_wall() -> float:
+    return (
+        time.time()
+    )  # freezegun replaces the module's attribute, so a reference to the function would miss it.
+
+
+def _find_shifter() -> Callable[[timedelta], object] | None:
+    """Return the function that moves the clock, if a library has replaced it."""
+    # Neither library has a public way to reach a replacement that somebody else has started.
+    freezegun = sys.modules.get("freezegun.api")
+    if freezegun is not None and freezegun.freeze_factories:
+        return freezegun.freeze_factories[-1].tick
+    names = vars(sys.modules["time_machine"]) if "time_machine" in sys.modules else {}
+    travellers = names.get("traveller_stack") or names.get(
+        "coordinates_stack"
+    )  # The second is that of version 2.
+    return travellers[-1].shift if travellers else None

@@ -1,0 +1,350 @@
+"""The outbox of a test without a worker.
+
+The real outbox needs its table, and a relay that reads it on another connection. That relay could never see into the
+transaction that a test framework rolls back. So the messages stay in memory, and the commits of the database libraries
+are observed instead. What follows a commit is the relay's own code.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any
+from unittest.mock import patch
+
+from celery import Celery, signals
+
+from celeriac.compat.psycopg import transaction_depth
+from celeriac.errors import SendingError
+from celeriac.message import TaskMessage
+from celeriac.message.codec import encode_record
+from celeriac.publish.draining import (
+    StoredMessageSender,
+    make_stored_message_sender,
+    publish_and_delete_records,
+)
+from celeriac.publish.fallback import SCHEDULE_CHANGE
+from celeriac.publish.spool import SpoolRecord
+from celeriac.runtime import runtime_of
+
+Commit = Callable[[], None]
+
+
+class SimulatedOutbox:
+    """Holds the messages of `outbox()` blocks until their transactions commit.
+
+    Args:
+        on_commit: Called once a transaction that has sent messages has committed.
+        is_strict: Whether to raise the errors of production. Otherwise they are warnings.
+
+    Attributes:
+        uncommitted_ids: The ids of the calls whose transactions are open or have been rolled back.
+    """
+
+    def __init__(self, app: Celery, on_commit: Callable[[], None], *, is_strict: bool) -> None:
+        self._app = app
+        self._on_commit = on_commit
+        self._is_strict = is_strict
+        self.uncommitted_ids: set[str] = set()
+        self._count = 0
+        self._committed: dict[int, SpoolRecord] = {}
+        self._has_new_commit = False
+        self._send: StoredMessageSender | None = None
+        self._patches = ExitStack()
+        self._sqlalchemy: _SqlAlchemyCommits | None = None
+        # A `with` statement looks up its `__exit__` before the block, so these cannot wait for their first use.
+        self._django = _DjangoCommits(self._watch) if "django.db" in sys.modules else None
+        self._psycopg = _PsycopgCommits(self._watch) if "psycopg" in sys.modules else None
+
+    def close(self) -> None:
+        """Stop observing commits."""
+        self._patches.close()
+
+    def hold(self, source: Any, messages: Sequence[TaskMessage]) -> None:
+        """Keep messages until the transaction of a session or a connection commits."""
+        from sqlalchemy import Connection  # noqa: PLC0415 - slow to import, and `outbox()` has done it
+        from sqlalchemy.orm import Session  # noqa: PLC0415
+
+        from celeriac.publish.outbox.databases import outbox_not_configured_error  # noqa: PLC0415
+
+        plan = runtime_of(self._app).plan
+        if plan.outbox_url is None:
+            self._refuse(outbox_not_configured_error(plan))
+        commit = self._stage(messages)
+        if isinstance(source, Session | Connection):
+            self._sqlalchemy = self._sqlalchemy or _SqlAlchemyCommits(self._watch)
+            self._sqlalchemy.add(source, commit)
+        elif hasattr(source, "atomic_blocks"):
+            self._django = self._django or _DjangoCommits(self._watch)
+            if not self._django.add(source, commit):
+                self._refuse(_only_test_transaction_error(source.alias))
+                commit()
+        else:
+            self._psycopg = self._psycopg or _PsycopgCommits(self._watch)
+            self._psycopg.add(source, commit)
+
+    def announce_commits(self) -> None:
+        """Call `on_commit` if messages have been committed since the last call."""
+        if self._has_new_commit:
+            self._has_new_commit = False
+            self._on_commit()
+
+    def publish_committed(self) -> None:
+        """Publish the committed messages in the order in which they were sent, and apply changes to schedules."""
+        if not self._committed:
+            return
+        self._send = self._send or make_stored_message_sender(self._app)
+        change_schedule = runtime_of(self._app).change_schedule
+        assert change_schedule is not None
+        records = []
+        for number, record in sorted(self._committed.items()):
+            if record.payload.startswith(b"{"):
+                del self._committed[number]
+                change_schedule(self._app, record.payload)
+            else:
+                records.append(record)
+        if records:
+            self._send.release_keys(publish_and_delete_records(self, self._send, records, set(), set()))
+
+    def remove(self, numbers: Sequence[int]) -> None:
+        """Forget records that the broker has accepted."""
+        for number in numbers:
+            del self._committed[number]
+
+    def quarantine(self, number: int, trouble: str) -> None:
+        """Fail the test, because production would never publish this record."""
+        del self._committed[number]
+        raise AssertionError(f"the outbox cannot publish a committed call: {trouble}")
+
+    def _stage(self, messages: Sequence[TaskMessage]) -> Commit:
+        """Return a function that commits the messages. Only its first call has an effect."""
+        ids = {message.id for message in messages if message.is_task}
+        self.uncommitted_ids |= ids
+        records = {}
+        for message in messages:
+            self._count += 1
+            payload = message.body if message.content_type == SCHEDULE_CHANGE else encode_record([message])
+            records[self._count] = SpoolRecord(self._count, time.time(), int(message.is_task), payload)
+
+        def commit() -> None:
+            self.uncommitted_ids -= ids
+            self._committed |= records
+            self._has_new_commit |= bool(records)
+            records.clear()
+
+        return commit
+
+    def _refuse(self, error: SendingError) -> None:
+        if self._is_strict:
+            raise error
+        _warn(f"In production, this raises {error}")
+
+    def _watch(self, owner: type, method: str, around: Callable[..., Any]) -> None:
+        """Run a method that can end a transaction inside the context manager `around`, which gets its arguments."""
+        original = getattr(owner, method)
+
+        @wraps(original)
+        def watched(*args: Any, **kwargs: Any) -> Any:
+            with around(*args, **kwargs):
+                returned = original(*args, **kwargs)
+            self.announce_commits()
+            return returned
+
+        @wraps(original)
+        async def watched_coroutine(*args: Any, **kwargs: Any) -> Any:
+            with around(*args, **kwargs):
+                returned = await original(*args, **kwargs)
+            self.announce_commits()
+            return returned
+
+        is_async = inspect.iscoroutinefunction(original)
+        self._patches.enter_context(patch.object(owner, method, watched_coroutine if is_async else watched))
+
+
+Watch = Callable[[type, str, Callable[..., Any]], None]
+
+
+@dataclass
+class _DjangoCallback:
+    """A callback for `on_commit`. `depth` is the number of enclosing atomic blocks that are not the sender's."""
+
+    commit: Commit
+    depth: int
+
+    def __call__(self) -> None:
+        self.commit()
+
+
+class _DjangoCommits:
+    """Django discards the callbacks of a block that is rolled back, so those that are left have been committed."""
+
+    def __init__(self, watch: Watch) -> None:
+        from django.db.transaction import Atomic  # noqa: PLC0415 - Django is optional
+
+        watch(Atomic, "__exit__", self._leaving_block)
+
+    def add(self, connection: Any, commit: Commit) -> bool:
+        """Call `commit` when the sender's outermost block ends well. Return False if it has none."""
+        depth = sum(block._from_testcase for block in connection.atomic_blocks)
+        if depth == len(connection.atomic_blocks):
+            return False
+        connection.on_commit(_DjangoCallback(commit, depth))
+        return True
+
+    @contextmanager
+    def _leaving_block(self, block: Any, *_: object) -> Iterator[None]:
+        from django.db.transaction import get_connection  # noqa: PLC0415
+
+        yield
+        connection = get_connection(block.using)
+        if connection.needs_rollback:
+            return
+        for _, callback, _ in connection.run_on_commit:
+            if isinstance(callback, _DjangoCallback) and callback.depth >= len(connection.atomic_blocks):
+                callback()
+
+
+@contextmanager
+def outside_callers_transactions() -> Iterator[None]:
+    """Treat Django's open atomic blocks like those of a `TestCase`, because a task on a worker is not inside them."""
+    with ExitStack() as stack:
+        for block in _open_atomic_blocks():
+            stack.callback(setattr, block, "_from_testcase", block._from_testcase)
+            block._from_testcase = True
+        yield
+
+
+@contextmanager
+def warning_of_test_transaction() -> Iterator[None]:
+    """Warn of a call to a real worker from inside the transaction of a Django test."""
+
+    def warn(**_: object) -> None:
+        if any(block._from_testcase for block in _open_atomic_blocks()):
+            signals.before_task_publish.disconnect(warn)
+            _warn(
+                "A real worker cannot see this test's rows or its outbox, because its transaction never commits. "
+                "Use TransactionTestCase, or pytest-django's transactional_db."
+            )
+
+    signals.before_task_publish.connect(warn)
+    try:
+        yield
+    finally:
+        signals.before_task_publish.disconnect(warn)
+
+
+def _open_atomic_blocks() -> list[Any]:
+    django_db = sys.modules.get("django.db")
+    if django_db is None or not sys.modules["django.conf"].settings.configured:
+        return []
+    connections = django_db.connections.all(initialized_only=True)
+    return [block for connection in connections for block in connection.atomic_blocks]
+
+
+def _warn(text: str) -> None:
+    with warnings.catch_warnings():
+        warnings.simplefilter("always")  # The test may be correct, so `-W error` must not fail it.
+        warnings.warn(text, stacklevel=3)
+
+
+@dataclass
+class _Waiter:
+    """`scope` identifies the innermost transaction or savepoint whose rollback would undo a send."""
+
+    source: Any
+    scope: Any
+    commit: Commit
+
+
+class _SqlAlchemyCommits:
+    """A session's commit counts even if it only ends a savepoint, as in a test that has joined an outer transaction."""
+
+    def __init__(self, watch: Watch) -> None:
+        from sqlalchemy import Transaction  # noqa: PLC0415
+        from sqlalchemy.orm import SessionTransaction  # noqa: PLC0415
+
+        self._waiters: list[_Waiter] = []
+        watch(Transaction, "commit", self._committing)
+        watch(SessionTransaction, "commit", self._committing)
+
+    def add(self, source: Any, commit: Commit) -> None:
+        """Call `commit` when a session or a connection commits."""
+        self._waiters.append(_Waiter(source, _innermost_transaction(source) or source.begin(), commit))
+        # The owner of a session's connection may commit instead of the session.
+        bind: Any = getattr(source, "bind", None)
+        if hasattr(bind, "get_transaction") and bind.in_transaction():
+            if not bind.dialect.is_async:
+                source.connection()  # The session begins its savepoint when it first uses the connection.
+            self._waiters.append(_Waiter(bind, _innermost_transaction(bind), commit))
+
+    @contextmanager
+    def _committing(self, transaction: Any, *_: object, **__: object) -> Iterator[None]:
+        source = getattr(transaction, "session", None) or transaction.connection
+        affected = [each for each in self._waiters if each.source is source and each.scope.is_active]
+        yield
+        for waiter in affected:
+            if waiter.scope is None or waiter.scope.is_active:
+                continue
+            waiter.scope = _innermost_transaction(source)
+            if waiter.scope is None:
+                self._waiters = [other for other in self._waiters if other is not waiter]
+                waiter.commit()
+
+
+def _innermost_transaction(source: Any) -> Any:
+    return source.get_nested_transaction() or source.get_transaction()
+
+
+class _PsycopgCommits:
+    """A waiter's scope is the number of `connection.transaction()` blocks around it."""
+
+    def __init__(self, watch: Watch) -> None:
+        import psycopg  # noqa: PLC0415 - psycopg is optional
+
+        self._waiters: list[_Waiter] = []
+        watch(psycopg.Transaction, "__exit__", self._leaving_block)
+        watch(psycopg.AsyncTransaction, "__aexit__", self._leaving_block)
+        for kind in (psycopg.Connection, psycopg.AsyncConnection):
+            watch(kind, "commit", lambda connection: self._ending(connection, 0, is_commit=True))
+            watch(kind, "rollback", lambda connection: self._ending(connection, 0, is_commit=False))
+
+    def add(self, connection: Any, commit: Commit) -> None:
+        """Call `commit` when a connection commits."""
+        if connection.info.transaction_status.name == "IDLE":
+            connection.execute("SELECT 1")  # Like the outbox's insert, this begins a transaction.
+        self._waiters.append(_Waiter(connection, transaction_depth(connection), commit))
+
+    def _leaving_block(self, block: Any, kind: object, *_: object) -> Any:
+        is_commit = kind is None and not block.force_rollback
+        return self._ending(block.connection, transaction_depth(block.connection), is_commit=is_commit)
+
+    @contextmanager
+    def _ending(self, connection: Any, depth: int, *, is_commit: bool) -> Iterator[None]:
+        affected = [each for each in self._waiters if each.source is connection and each.scope >= depth]
+        self._waiters = [
+            each for each in self._waiters if each.source is not connection or each.scope < depth
+        ]
+        if not (affected and is_commit and connection.info.transaction_status.name == "INTRANS"):
+            affected = []
+        yield
+        for waiter in affected:
+            if connection.info.transaction_status.name == "IDLE":
+                waiter.commit()
+            else:
+                waiter.scope = depth - 1
+                self._waiters.append(waiter)
+
+
+def _only_test_transaction_error(alias: str) -> SendingError:
+    return SendingError(
+        "SEND-012",
+        "outbox() needs a transaction, but only that of the test is open.",
+        at=f'settings.DATABASES["{alias}"]',
+        fix="put celeriac.outbox() inside `with transaction.atomic():`",
+    )

@@ -1,0 +1,151 @@
+"""`manage.py test` with Celeriac's runner, in the project of the guide "Test a Django project"."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+GUIDE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "django-testing.md"
+SHOWN_FILE = re.compile(r"^`([\w./]+)`[^\n]*:\n\n```\w+\n(.*?)^```", re.MULTILINE | re.DOTALL)
+
+MORE_TESTS = """\
+import celeriac
+from asgiref.sync import sync_to_async
+from celeriac.errors import SendingError
+from django.contrib.auth.models import User
+from django.core import mail
+from django.db import IntegrityError, transaction
+from django.test import TestCase, TransactionTestCase
+
+from shop.tasks import sign_up
+
+
+@celeriac.task
+def export():
+    return celeriac.step("count", User.objects.count)
+
+
+@celeriac.task
+def invite(name):
+    sign_up(name)
+
+
+class Transactions:
+    def test_only_the_outermost_block_commits(self):
+        with transaction.atomic():
+            sign_up("ada")
+            with self.assertRaises(IntegrityError), transaction.atomic():
+                sign_up("bob")
+                sign_up("bob")
+            self.celeriac.sent.none()
+        self.assertEqual([sent.to for sent in mail.outbox], [["ada@example.com"]] * 2)
+
+    def test_block_without_a_savepoint_commits(self):
+        with transaction.atomic(savepoint=False), celeriac.outbox():
+            result = export.delay()
+        self.assertEqual(result.get(), 0)
+
+    def test_senders_transaction_is_not_the_tasks(self):
+        with transaction.atomic():
+            sign_up("ada")
+            self.assertEqual(export.delay().get(), 1)
+            invite.delay("bob")
+            self.assertEqual({sent.to[0] for sent in mail.outbox}, {"bob@example.com"})
+        self.assertEqual(len(mail.outbox), 4)
+
+
+class WithRealCommits(Transactions, TransactionTestCase):
+    pass
+
+
+class Inline(Transactions, TestCase):
+    def test_missing_transaction_is_a_warning(self):
+        with self.assertWarnsRegex(UserWarning, "SEND-012"), celeriac.outbox():
+            self.assertEqual(export.delay().get(), 0)
+
+    def test_on_commit(self):
+        with self.captureOnCommitCallbacks(execute=True):
+            sign_up("ada")
+            export.delay_on_commit()
+        self.celeriac.ran.times(3)
+
+
+class Manual(TestCase):
+    celeriac_mode = "manual"
+
+    @classmethod
+    def setUpTestData(cls):
+        sign_up("early")
+        export.delay()
+
+    def test_missing_transaction_is_an_error(self):
+        with self.assertRaisesRegex(SendingError, "SEND-012"), celeriac.outbox():
+            export.delay()
+        self.assertEqual(self.celeriac.run(), 0)
+
+    async def test_async(self):
+        result = await export.adelay()
+        await sync_to_async(self.celeriac.run)()
+        self.assertEqual(await result.aget(), 1)
+
+
+class Worker(TestCase):
+    celeriac_mode = "worker"
+
+    def test_hidden_transaction_is_explained(self):
+        with self.assertWarnsRegex(UserWarning, "TransactionTestCase"):
+            export.apply_async(countdown=3600)
+
+
+class Wrong(TestCase):
+    celeriac_mode = "eager"
+
+    def test_mode(self):
+        pass
+"""
+
+
+def make_site(project):
+    site = project()
+    (site.folder / "shop_tasks.py").unlink()
+    assert site.run("django-admin", "startproject", "mysite", ".").returncode == 0
+    shown = dict(SHOWN_FILE.findall(GUIDE.read_text()))
+    settings = (site.folder / "mysite" / "settings.py").read_text() + shown.pop("settings.py")
+    site.write(
+        "mysite/settings.py", settings + "INSTALLED_APPS += ['celeriac.integrations.django', 'shop']\n"
+    )
+    for name, content in {**shown, "shop/__init__.py": "", "shop/test_more.py": MORE_TESTS}.items():
+        site.write(name, content)
+    return site
+
+
+@pytest.mark.full(except_for=["sqlite-1"])
+@pytest.mark.parametrize(("database", "processes"), [("sqlite", 1), ("sqlite", 2), ("postgres", 1)])
+def test_manage_py_test_uses_temporary_stores(request, project, database, processes):
+    site = make_site(project)
+    if database == "postgres":
+        from psycopg.conninfo import conninfo_to_dict
+
+        found = conninfo_to_dict(request.getfixturevalue("postgres_url"))
+        keys = {"NAME": "dbname", "HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password"}
+        settings = {name: found.get(key, "") for name, key in keys.items()}
+        settings["ENGINE"] = "django.db.backends.postgresql"
+        with (site.folder / "mysite" / "settings.py").open("a") as file:
+            file.write(f"DATABASES = {{'default': {settings!r}}}\n")
+        plan = site.folder / "celeriac.toml"
+        plan.write_text(plan.read_text().replace("[celeriac]\n", '[celeriac]\nbroker = "django://default"\n'))
+    command = [sys.executable, "manage.py", "test", "--noinput", f"--parallel={processes}"]
+    # Django cannot report an error from a parallel run without tblib.
+    labels = ["shop.tests", *(f"shop.test_more.{name}" for name in ("WithRealCommits", "Inline", "Manual"))]
+    done = site.run(*command, *(labels if processes > 1 else ()), within=200)
+    if processes > 1:
+        assert done.returncode == 0, done.stderr
+        assert "Ran 13 tests" in done.stderr
+    else:
+        assert "Ran 15 tests" in done.stderr, done.stderr
+        assert "FAILED (errors=1)\nDestroying test database" in done.stderr, done.stderr
+        assert "TEST-001" in done.stderr
+    assert list(site.folder.glob(".celeriac/*.db")) == []
