@@ -188,7 +188,15 @@ class RecordsDatabase:
             yield
         except DBAPIError as error:
             if not is_transient_database_error(error, self._engine):
-                raise RecordsError("RECORD-008", f"the records failed: {error.orig}.", at=self.at) from error
+                fix = None
+                if getattr(error.orig, "sqlstate", None) == _INSUFFICIENT_PRIVILEGE:
+                    fix = (
+                        "allow this user to create and use tables, "
+                        "or have the owner run the output of `celeriac render sql`"
+                    )
+                raise RecordsError(
+                    "RECORD-008", f"the records failed: {error.orig}.", at=self.at, fix=fix
+                ) from error
             file = self._engine.url.database if self._dialect == "sqlite" else None
             if file and disk_is_full(Path(file)):
                 raise RecordsUnavailable(
@@ -211,6 +219,7 @@ class RecordsDatabase:
             ) from error
 
 
+_INSUFFICIENT_PRIVILEGE = "42501"
 #: The advisory lock for migrations. It must be unique on the server, and is "cel" in ASCII.
 _POSTGRES_LOCK = 0x63656C
 #: A set in brackets, or one character.

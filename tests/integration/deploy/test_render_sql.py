@@ -116,6 +116,20 @@ def test_command_reads_the_url_from_a_variable_whose_default_is_not_postgres(pro
     assert "hunter2secret" not in script
 
 
+@pytest.mark.slow
+def test_status_gives_the_remedy_for_a_user_who_cannot_create_tables(project, postgres_server):
+    url = postgres_server.new_database()
+    role = f"worker_{uuid4().hex}"
+    with psycopg.connect(url, autocommit=True) as owner:
+        owner.execute(f"CREATE ROLE {role} LOGIN")
+    url = url.replace("://postgres@", f"://{role}@")
+    shown = project(plan=f'[celeriac]\nresults = "{url}"\nstate = "{url}"\n[queues.default]\n').celeriac(
+        "status"
+    )
+    assert "allow this user to create and use tables" in shown.stdout
+    assert "celeriac render sql" in shown.stderr
+
+
 def test_plan_without_postgres_is_refused():
     with pytest.raises(DeployError, match="DEPLOY-032"):
         render(Plan(), "sql")

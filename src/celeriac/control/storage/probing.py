@@ -14,7 +14,7 @@ from celeriac.control.broker import LoadApp, open_searchable_admin
 from celeriac.control.storage.outbox import read_outbox_report
 from celeriac.control.storage.spool import read_spool_report
 from celeriac.coordination import LeaseTerm, open_coordination, tables_exist
-from celeriac.errors import AppError, CeleriacError
+from celeriac.errors import AppError, CeleriacError, ResultsError
 from celeriac.payloads.store import OUTAGE_KEY, open_objects
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
@@ -47,6 +47,9 @@ def find_unavailable_stores(
             reasons[store] = f"no answer within {timeout_s:g}s"
         elif (error := probe.exception()) is not None and not isinstance(error, AppError):
             reasons[store] = redacted(first_line_of_error(error))
+            # An outage needs no explanation, but a refusal lasts until someone applies its fix.
+            if type(error) is ResultsError and error.fix:
+                reasons[store] += f" ({error.fix})"
     return reasons
 
 
