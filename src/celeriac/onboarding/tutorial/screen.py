@@ -136,12 +136,12 @@ class TutorialScreen:
         bar_width = max(3, min(_MAX_BAR_WIDTH, spare - name))
         table = Table(box=None, pad_edge=False, padding=(0, 1), header_style="dim")
         table.add_column("queue", overflow=self._text_overflow_mode, no_wrap=True, width=name)
-        table.add_column("", no_wrap=True, width=bar_width)
+        table.add_column("", overflow=self._text_overflow_mode, no_wrap=True, width=bar_width)
         # RabbitMQ reports reserved messages only through its management API.
         has_taken = any(count.unacked is not None for count in counts)
         headings = ("waiting", "taken", "workers") if has_taken else ("waiting", "workers")
         for heading in headings:
-            table.add_column(heading, justify="right", no_wrap=True)
+            table.add_column(heading, justify="right", overflow=self._text_overflow_mode, no_wrap=True)
         for count in counts:
             filled = 0 if not longest or not count.ready else max(1, round(bar_width * count.ready / longest))
             bar = Text(self._unicode_or_ascii("█", "#") * filled, style="yellow") + Text(
