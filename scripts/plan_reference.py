@@ -144,7 +144,7 @@ Only the most specific `[tasks]` entry applies to a task. Entries are never merg
 case-sensitive.
 
 If a glob matches several tasks, its [rate limit](../how-to/rate-limits.md) applies to each task separately. Circuit
-breakers with the same name are shared.
+breakers with the same name are shared, for each key if they have `per_key`.
 
 ## Cron
 

@@ -238,6 +238,9 @@ class NotNow(FlowError):
 class BreakerOpen(NotNow):
     """A circuit breaker is open: calls are blocked."""
 
+    #: Identifies the breaker to `celeriac why` and `celeriac breakers --reset`, without revealing its key.
+    breaker_id: str | None = None
+
 
 class ScaffoldError(CeleriacError):
     """A project cannot be generated or updated."""

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from celeriac.control.broker import QueueReport
     from celeriac.control.fleet.processes import SupervisorState
     from celeriac.control.listing.backlog import Backlog
+    from celeriac.control.policies.breakers import BreakerReport
     from celeriac.control.policies.limit_usage import LimitGroup, LimitReport
     from celeriac.control.storage.outbox import OutboxReport
     from celeriac.control.storage.spool import SpoolReport
@@ -499,14 +500,22 @@ def _limit_row(group: LimitGroup, report: LimitReport) -> list[object]:
 
 @click.command()
 @click.option("--reset", "name", metavar="NAME", help="Close this breaker now, then show all.")
+@click.option("--key", metavar="KEY", help="With --reset, close only the breaker of this key.")
 @json_option
 @pass_project
-def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
-    """Show the circuit breakers of the plan, or close one."""
+def breakers_command(project: Project, name: str | None, key: str | None, as_json: bool) -> None:
+    """Show the circuit breakers of the plan and all others that are not closed, or close one.
+
+    Without --key, --reset closes a breaker for all of its keys.
+    """
     from celeriac.control.policies import breakers
 
     plan = project.plan
-    if name is not None and (note := breakers.reset_breaker(plan, name, _app_loader_for_backlog(project))):
+    if key is not None and name is None:
+        raise click.UsageError("--key needs --reset")
+    if name is not None and (
+        note := breakers.reset_breaker(plan, name, _app_loader_for_backlog(project), key)
+    ):
         echo(f"warning: {note}", err=True)
     reports = breakers.list_breaker_reports(plan)
     if as_json:
@@ -515,18 +524,16 @@ def breakers_command(project: Project, name: str | None, as_json: bool) -> None:
     now = time.time()
     print_table(
         ["breaker", "state", "for", "failures", "cool-down", "tasks"],
-        [
-            (
-                report.name,
-                report.state,
-                format_elapsed_seconds(now - report.since if report.since else None),
-                f"{report.failures} of {report.of}",
-                format_elapsed_seconds(report.cool_down_s),
-                ", ".join(report.tasks),
-            )
-            for report in reports
-        ],
+        [_breaker_row(report, now) for report in reports],
     )
+
+
+def _breaker_row(report: BreakerReport, now: float) -> list[object]:
+    open_for = format_elapsed_seconds(now - report.since if report.since else None)
+    if report.key is not None:
+        return [f"  key {report.key}" if report.key else "  no key", report.state, open_for, "", "", ""]
+    cool_down = format_elapsed_seconds(report.cool_down_s)
+    return [report.name, report.state_text, open_for, report.failures_text, cool_down, report.users_text]
 
 
 @click.command()

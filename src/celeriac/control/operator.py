@@ -15,7 +15,10 @@ from celeriac.control.actions import skipping
 from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling import CancelResult
 from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
+from celeriac.control.listing.job_progress import JobProgress, read_job_progress
+from celeriac.control.listing.letter_arguments import DeadLetter
 from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
+from celeriac.control.policies.breakers import BreakerReport, list_breaker_reports, reset_breaker
 from celeriac.control.policies.limits import LimitReport, override_limit, read_limit_usage_reports
 from celeriac.control.runs import History, key_headers, run_filter
 from celeriac.control.scheduling.occurrences import Occurrence
@@ -24,7 +27,7 @@ from celeriac.errors import AppError, BrokerError
 from celeriac.events import emit
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
 from celeriac.plan import Plan, Schedule
-from celeriac.records import Letter, LetterFilter, RunRecord, RunState
+from celeriac.records import LetterFilter, RunRecord, RunState
 from celeriac.runtime import configured_plan
 
 if TYPE_CHECKING:
@@ -87,6 +90,18 @@ class Operator:
         with PendingTasks.of(self._app) as pending:
             return pending.find(task_id)
 
+    def progress(self, job_id: str) -> JobProgress | None:
+        """Count the tasks of a job with many items, as `total`, `succeeded`, `failed` and `unfinished`.
+
+        Args:
+            job_id: The id of a task that uses `call`, or of a group, a chord or a chain.
+
+        Returns:
+            None if the id has no such tasks yet. Without `[records]`, also for a task that has ended, a chord
+            that has ended, a chain, and a group whose result has not been saved.
+        """
+        return read_job_progress(self._plan, self._app, _ids([job_id])[0])
+
     def search(
         self, *, key: object, task: str | None = None, queue: str | None = None, limit: int = 50
     ) -> TaskSearchPage:
@@ -124,8 +139,10 @@ class Operator:
         reason: str | None = None,
         key: object = None,
         limit: int = 50,
-    ) -> list[Letter]:
+    ) -> list[DeadLetter]:
         """List the dead letters that have been neither replayed nor discarded, newest first.
+
+        Each has the `args` and `kwargs` of its call.
 
         While the broker is unavailable, the list lacks those that are still in the dead-letter queue. With `key`,
         it lacks those whose key is unknown, which `search` reports.
@@ -137,7 +154,8 @@ class Operator:
         with self._open_letters() as letters:
             with suppress(BrokerError):
                 letters.record_queued_letters()
-            return letters.page(wanted, _checked_limit(limit))
+            page = letters.page(wanted, _checked_limit(limit))
+        return [DeadLetter.of(letter, self._app) for letter in page]
 
     def replay(self, ids: str | Iterable[str], *, queue: str | None = None) -> LetterOperationResult:
         """Send the tasks of dead letters again, to their own queue or to `queue`. `ids` are letter ids."""
@@ -203,6 +221,18 @@ class Operator:
             FlowError: If the plan has no such limit, or if it cannot be changed in this way.
         """
         override_limit(self._plan, lambda: self._app, name, concurrency, rate, key)
+
+    def breakers(self) -> list[BreakerReport]:
+        """Return the plan's circuit breakers and all others that are not closed, with `name`, `key` and `state`."""
+        return list_breaker_reports(self._plan)
+
+    def reset_breaker(self, name: str, *, key: object = None) -> None:
+        """Close a circuit breaker for all keys or for one `key`, and release the tasks that it has deferred.
+
+        Raises:
+            FlowError: If there is no such breaker, or if `key` is given and all keys share it.
+        """
+        reset_breaker(self._plan, name, lambda: self._app, key)
 
     def schedules(self, *, search: str = "", after: str = "", limit: int = 100) -> list[ScheduleReport]:
         """List the schedules whose name contains `search`. For the next page, pass the last name as `after`."""

@@ -179,6 +179,14 @@ class History:
         """Count the matching runs, stopping at `at_most`."""
         return self._runs.count(wanted, at_most)
 
+    def count_states(self, wanted: RunFilter) -> dict[str, int]:
+        """Count the matching runs by their recorded state."""
+        return self._runs.count_states(wanted)
+
+    def recorded_states(self, task_ids: Sequence[str]) -> dict[str, str]:
+        """Return the recorded state of those tasks that have one, without reading their runs."""
+        return self._runs.recorded_states(task_ids)
+
     def count_by_state(self) -> dict[str, int]:
         """Count all runs by state."""
         return self._runs.count_by_state()

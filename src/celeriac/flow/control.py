@@ -29,7 +29,8 @@ from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.search import PendingSearch
-from celeriac.flow.throttling.breaker import SharedBreaker, import_failure_classes
+from celeriac.flow.throttling.breaker import BreakerUser, SharedBreaker, import_failure_classes
+from celeriac.flow.throttling.breaker_index import key_of_breaker
 from celeriac.flow.throttling.ledger import SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
@@ -124,23 +125,31 @@ class FlowControl:
         """Return a context manager that enforces a task's limits. See `TaskRunLimitEnforcer.run_within_limits`."""
         return self._execution.run_within_limits(policy, message, expires_in, held, costs, after_run)
 
-    def breaker(self, settings: Breaker) -> SharedBreaker:
-        """Return a circuit breaker. The plan's settings for its name take precedence."""
-        return SharedBreaker(self._breakers.get(settings.name, settings), self.store, self._clock)
+    def breaker(self, settings: Breaker, message: TaskMessage | None = None) -> SharedBreaker:
+        """Return the circuit breaker that guards a task's call. The plan's settings for its name take precedence."""
+        settings = self._breakers.get(settings.name, settings)
+        key = key_of_breaker(settings, message.key if message else None)
+        user = BreakerUser(self.context.plan.name, message.name if message else "")
+        return SharedBreaker(settings, self.store, self._clock, key=key, user=user)
 
     @contextmanager
     def guard_with_breaker(
-        self, settings: Breaker, kinds: tuple[type[BaseException], ...] | None = None
+        self,
+        settings: Breaker,
+        kinds: tuple[type[BaseException], ...] | None = None,
+        *,
+        message: TaskMessage | None = None,
     ) -> Iterator[None]:
         """Run a block under a circuit breaker.
 
         Args:
             kinds: The exceptions that count as failures, unless the plan declares the breaker.
+            message: The running task, if there is one.
 
         Raises:
             BreakerOpen: Before the block, while the breaker is open.
         """
-        breaker = self.breaker(settings)
+        breaker = self.breaker(settings, message)
         if kinds is None or settings.name in self._breakers:
             kinds = import_failure_classes(breaker.settings.on)
         call = breaker.admit_call()

@@ -37,6 +37,7 @@ from celeriac.flow.throttling.charges import (
     PausedKey,
     paused_error,
 )
+from celeriac.flow.throttling.deferrals import note_deferral
 from celeriac.flow.throttling.ledger import Applicant, SharedLedger
 from celeriac.flow.throttling.rates import SharedRateLimiter, deferral_error, outage_error
 from celeriac.flow.waits.dependencies import (
@@ -46,7 +47,7 @@ from celeriac.flow.waits.dependencies import (
 )
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import was_suspended
-from celeriac.plan import Breaker, Policy
+from celeriac.plan import Policy
 from celeriac.system.pool_process import SLOT
 
 #: How often a task checks whether the runs that began before its key was capped have ended.
@@ -78,7 +79,7 @@ class TaskRunLimitEnforcer:
     """Enforces dependencies, pauses, concurrency limits, breakers, rates and uniqueness around each run of a task.
 
     Args:
-        guard_with: Returns a context manager that applies a circuit breaker.
+        guard_with: Returns a context manager that applies a circuit breaker to a `message`.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class TaskRunLimitEnforcer:
         releaser: PermitReleaser,
         dependencies: TaskDependencyTracker,
         unique: UniqueTaskCoordinator,
-        guard_with: Callable[[Breaker], AbstractContextManager[None]],
+        guard_with: Callable[..., AbstractContextManager[None]],
     ) -> None:
         self._context = context
         self._rules = rules
@@ -138,7 +139,9 @@ class TaskRunLimitEnforcer:
             self._acquire_permits(run, held)
             self._raise_if_share_is_exceeded(run)
             # A run that the breaker refuses must not count against a rate.
-            with nullcontext() if policy.breaker is None else self._guard_with(policy.breaker):
+            with (
+                nullcontext() if policy.breaker is None else self._guard_with(policy.breaker, message=message)
+            ):
                 key = self._rules.pausable_key(policy, message.name, message.key or "")
                 self._apply_rate_limits(run, key)
                 if is_unique:
@@ -169,9 +172,14 @@ class TaskRunLimitEnforcer:
         else:
             self._postpone_release(run, after_run)
         finally:
-            self._release_permits(run, refusal)
+            self._end_attempt(run, refusal)
         if is_unique:
             self._unique.end_claim_on_success(message)
+
+    def _end_attempt(self, run: _RunAttempt, refusal: NotNow | None) -> None:
+        self._release_permits(run, refusal)
+        if run.policy.ordered:
+            note_deferral(self._context, run.message, refusal)
 
     def _join_line(self, run: _RunAttempt) -> None:
         try:

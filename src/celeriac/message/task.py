@@ -90,6 +90,7 @@ class TaskMessage(msgspec.Struct):
     reserved = _ListHeader(wire.RESERVED)
     deferrals = _Header[int](wire.DEFERRALS, int)
     blocked = _Header[str](wire.BLOCKED, str)
+    breaker = _Header[str](wire.BREAKER, str)
     was_due = _Header[int](wire.WAS_DUE, int)
     unknown_since = _Header[float](wire.UNKNOWN_SINCE, int, float)
     deferred_run = _Header[str](wire.DEFERRED_RUN, str)

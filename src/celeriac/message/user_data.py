@@ -29,7 +29,8 @@ Repr = Annotated[T, "repr"]
 Content = Annotated[T, "content"]
 #: A name that may end with a key, as in "approval=KEY" or "key:KEY".
 Keyed = Annotated[T, "keyed"]
-#: What an operator acted on, which may end with a key or a search text, as in "key KEY" or "q=TEXT".
+#: What an operator acted on, which may end with a key, a search text or a name that users' code has chosen, as in
+#: "key KEY", "q=TEXT" or "breaker in code NAME".
 Target = Annotated[T, "target"]
 #: An exception with its message, the message alone, and a traceback.
 Error = Annotated[T, "error"]
@@ -38,7 +39,7 @@ Traceback = Annotated[T, "traceback"]
 
 #: The key at the end of a `Keyed` name, or the digest that replaces a long one.
 _KEY_IN_NAME = LazyPattern(r"(?:(?<==)|(?<=\bkey:)).+|[0-9a-f]{64}", re.DOTALL)
-_DATA_IN_TARGET = LazyPattern(r"(?:(?<=\bkey[ :=])|(?<=\bq=)).+", re.DOTALL)
+_DATA_IN_TARGET = LazyPattern(r"(?:(?<=\bkey[ :=])|(?<=\bq=)|(?<=^breaker in code )).+", re.DOTALL)
 
 
 class Quoting(msgspec.Struct, frozen=True):

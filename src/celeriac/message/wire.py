@@ -85,6 +85,8 @@ TICKET = "x-celeriac-ticket"
 RESERVED = "x-celeriac-reserved"
 #: On a task that a worker has deferred: the `BlockedReason`.
 BLOCKED = "x-celeriac-blocked"
+#: On the same, if that reason is "breaker": the id of the breaker.
+BREAKER = "x-celeriac-breaker"
 #: On the same: when its own countdown ended, in microseconds. The deferral has replaced its `eta`.
 WAS_DUE = "x-celeriac-was-due"
 #: On a task that a worker did not know: when that first happened, in epoch seconds.
@@ -141,7 +143,7 @@ CALL_HEADERS = frozenset(
         ALONE,
         UNMET,
     }
-    | {CALL, RETRIED, DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, WAS_DUE, CHILDREN}
+    | {CALL, RETRIED, DEFERRED_RUN, RESENT, RESUME, REWIND, UNKNOWN_SINCE, WAS_DUE, CHILDREN, BREAKER}
 )
 #: Together with its id and retries, these tell the messages of one task apart. Hand-off keys depend on their order.
 COUNTERS = (PLACE, REVISION, GENERATION, DEFERRALS, DEATHS)
@@ -150,7 +152,7 @@ NOT_IN_BATCH = (CALL_HEADERS - {KEY, PLACE}).union(
     ("group", "group_index", "shadow", "compression"), (ONCE, SEALED, SIGNED, UNTIL, AFTER_IGNORED)
 )
 #: A replay copies the headers of its dead letter, except for these.
-NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, RESERVED, RETRIED})
+NOT_IN_REPLAY = frozenset({DEATH, ONCE, CHORD, BLOCKED, BREAKER, RESERVED, RETRIED})
 #: These differ between two sends of one task, but not between two deliveries of one message.
 PER_SEND = (GENERATION, DEFERRALS, SENT)
 #: The coordination store records the send of a message with one of these.

@@ -22,7 +22,7 @@ TaskFilter = MessageFilter
 
 
 #: The state of the call that has the turn of an `ordered` key.
-WaitCause = Literal["running", "queued", "scheduled", "late", "letter"]
+WaitCause = Literal["running", "queued", "scheduled", "late", "letter", "breaker", "rate"]
 
 
 class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +54,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         crashes: How many earlier deliveries ended in a worker crash.
         error: Why a staged task was quarantined instead of being published.
         preview: The task's arguments, expiry time and tags. `described` has these and more.
+        breaker_id: The digest that identifies the breaker that has deferred it.
         described: The description of its message. The arguments must be masked before they are shown.
     """
 
@@ -83,6 +84,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     preview: Preview | None = None
     described: TaskDescription | None = None
+    breaker_id: str | None = None
 
     @property
     def waiting_since(self) -> float | None:
@@ -100,6 +102,8 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
             "queue": message.queue,
             "key": message.key or "",
         }
+        if details.get("reason") == "breaker":
+            details["breaker_id"] = message.breaker
         return PendingTask(state=state, store=store, **own | details).described_by(message)
 
     def described_by(self, message: TaskMessage) -> PendingTask:

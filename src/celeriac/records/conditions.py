@@ -197,6 +197,9 @@ _RUN_CONDITIONS = {
         lambda it, is_wanted: _whether(func.coalesce(it.c.eta, 0) > time.time(), is_wanted), is_indexed=True
     ),
     "root_ids": _among("root_id"),
+    "caller": _Condition(
+        lambda it, task_id: it.c.history.contains(history_mark("caller", task_id) + '"', autoescape=True)
+    ),
 }
 
 

@@ -282,6 +282,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
         was_interrupted: If true, only runs with an attempt that ended without an outcome.
         has_error: If true, only runs with a failed attempt. The time bounds then apply to that failure.
         has_future_eta: Whether the task is due later.
+        caller: Only the tasks that the task with this id waits for in `call`.
     """
 
     task: str | None = None
@@ -304,6 +305,7 @@ class RunFilter(msgspec.Struct, frozen=True, kw_only=True):
     has_error: bool | None = None
     has_future_eta: bool | None = None
     root_ids: tuple[str, ...] | None = None
+    caller: str | None = None
 
 
 class RunOutcome(msgspec.Struct, frozen=True, kw_only=True):

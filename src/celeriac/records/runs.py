@@ -263,6 +263,18 @@ class RunStore(RecordsDatabase):
         with self._read_connection() as connection:
             return int(connection.execute(_build_count_query(matching)).scalar_one())
 
+    def count_states(self, wanted: RunFilter) -> dict[str, int]:
+        """Count the matching runs by state, exactly and at one moment."""
+        query = select(runs.c.state, func.count()).where(run_filter_to_sql(wanted, self._dialect))
+        with self._read_connection() as connection:
+            return dict(connection.execute(query.group_by(runs.c.state)).tuples().all())
+
+    def recorded_states(self, task_ids: Sequence[str]) -> dict[str, str]:
+        """Return the state of each of these tasks that has been recorded."""
+        with self._read_connection() as connection:
+            rows = _select_by_task_ids(connection, (runs.c.task_id, runs.c.state), list(task_ids))
+            return {row["task_id"]: row["state"] for row in rows}
+
     def count_by_state(self) -> dict[str, int]:
         """Count all runs by state. Revoked runs that were merged into another are counted as "merged".
 

@@ -10,7 +10,7 @@ from celery import states
 from celery.app.task import Context
 from celery.exceptions import Reject
 
-from celeriac.errors import CoordinationError, NotNow
+from celeriac.errors import BreakerOpen, CoordinationError, NotNow
 from celeriac.events import emit
 from celeriac.flow.exceptions import OUTAGE_WAIT, Suspension, TaskDeferred, TaskSuspended, deferral_reason
 from celeriac.flow.identity import short_sha256_digest
@@ -44,6 +44,7 @@ def defer(task: BoundTask, message: TaskMessage, refusal: NotNow) -> NoReturn:
     if message.blocked in (None, "sleep") and (due_at := epoch_seconds(vars(request).get("eta"))):
         message.was_due = int(due_at * 1e6)
     message.blocked = reason = deferral_reason(refusal)
+    message.breaker = refusal.breaker_id if isinstance(refusal, BreakerOpen) else None
     if run_id := delivery.get(RUN_ID):
         message.crashes = delivery.get("deliveries") or 0
         message.deferred_run = run_id

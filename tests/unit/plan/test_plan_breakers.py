@@ -58,3 +58,17 @@ def test_a_breaker_that_other_machines_cannot_share_is_warned_of():
         assert (problem.code, problem.severity) == ("PLAN-073", "warning")
     assert check(Plan(tasks=policies, broker="amqp://h", coordination="redis://h")) == []
     assert check(Plan(tasks=policies, broker="redis://h")) == []
+
+
+def test_a_task_with_a_key_is_asked_whether_keys_share_its_breaker():
+    (problem,) = check(Plan(tasks={"a": Policy(key="customer", concurrency=1, breaker=SMTP)}))
+    assert (problem.code, problem.severity) == ("PLAN-166", "warning")
+    shared = Policy(key="customer", concurrency=1, breaker=Breaker(name="smtp", per_key=False))
+    assert codes(a=shared, b=Policy(breaker=SMTP)) == []
+    assert codes(a=Policy(key="customer", breaker=Breaker(name="smtp", per_key=True))) == []
+
+
+def test_a_breaker_for_each_key_needs_a_key_in_all_of_its_tasks():
+    each = Breaker(name="smtp", per_key=True)
+    assert codes(a=Policy(breaker=each)) == ["PLAN-167"]
+    assert codes(a=Policy(key="customer", breaker=each), b=Policy(breaker=SMTP)) == ["PLAN-070"]

@@ -13,6 +13,8 @@ from celeriac.coordination.protocol import MARKER, Deadline
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.merging.claims import newest_call_key
+from celeriac.flow.throttling.breaker import select_unclosed
+from celeriac.flow.throttling.breaker_index import BreakerIndex
 
 
 def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
@@ -33,6 +35,8 @@ def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
         for key, left in sorted(uncopied("document", prefix), reverse=True):
             if found := source.store.load_document(key):
                 target.store.compare_and_swap(key, ABSENT, found.value, left)
+    listed = BreakerIndex(source.store).read()
+    BreakerIndex(target.store).add(entry for entry, _ in select_unclosed(target.store, listed))
 
 
 def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
@@ -44,6 +48,7 @@ def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
         names.permit_queue_name("limit_rate", ""),  # named rates, and the pauses of `pause_limit`
         names.document_key("ended:"),  # ordered calls that have ended without a result
         names.document_key("turn:"),  # ordered calls that are waiting for a retry
+        names.document_key("deferred:"),  # ordered calls that are waiting for a breaker or a rate
         names.document_key("batch-place:"),  # the last batch of each queue that keeps its order
         f"{names.prefix}compensation-requests/",
     )

@@ -116,7 +116,9 @@ class BlockedTaskStore(BlockedTasks):
         pending = replace(pending, backlog=usage.parked)
         if kind in PERMIT_KINDS:
             holders = tuple(map(task_id_of_ticket, permits.running_and_reserved_tickets(limit)))
-            if usage.capacity == 1 and (wait := OrderedKeys(self._context).read_waits([limit]).get(limit)):
+            keys = OrderedKeys(self._context)
+            if usage.capacity == 1 and (wait := keys.read_waits([limit]).get(limit)):
+                wait = keys.check_lines_of_rates(wait)
                 pending = replace(pending, is_ordered=True, letter=wait.letter, holder_state=wait.cause)
             overrides = PauseAndOverrideStore(self._plan.name, self._context.store).limit_overrides()
             is_whole_limit = kind == "limit" and subject == pending.blocked_by

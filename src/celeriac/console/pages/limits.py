@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from celeriac.console import reads
+from celeriac.console.breakers import BreakerRow, find_breaker, list_breaker_rows
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
 from celeriac.console.key_ids import find_limit_key, format_key, key_id_maker
@@ -24,7 +25,7 @@ from celeriac.console.page import (
 from celeriac.console.problems import awaited_call_buttons, pause_id
 from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.policies import limits, pausing
-from celeriac.control.policies.breakers import BreakerReport, reset_breaker
+from celeriac.control.policies.breakers import reset_breaker
 from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups
 from celeriac.errors import ConsoleError
 from celeriac.message.user_data import HIDDEN, Masked, Public
@@ -91,7 +92,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that can block a task.
 
     Attributes:
-        breakers: The circuit breakers, open ones first.
+        breakers: The circuit breakers, open ones first. Each is followed by its keys that are not closed.
+        unlisted_breakers: The number of further breakers and keys that are not closed.
         limits: The limits, longest backlog first.
         groups: Each limit with its busiest keys.
         rates: The plan's rate limits by task glob.
@@ -99,12 +101,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
         trouble: Why the coordination store could not be read.
     """
 
-    breakers: tuple[BreakerReport, ...]
+    breakers: tuple[BreakerRow, ...]
     limits: tuple[LimitReport, ...]
     groups: tuple[ListedLimit, ...]
     rates: Public[dict[str, str]]
     pauses: tuple[PauseView, ...]
     trouble: Public[str | None]
+    unlisted_breakers: int = 0
 
 
 def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
@@ -115,11 +118,11 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
     groups = usage.value or []
     error = breakers.error or usage.error or pauses.error
     make_key_id = key_id_maker(context)
+    rows = list_breaker_rows(context, privacy, breakers.value or ())
     return PageContent(
         Limits(
-            breakers=tuple(
-                sorted(breakers.value or (), key=lambda breaker: (breaker.state == "closed", breaker.name))
-            ),
+            breakers=tuple(rows),
+            unlisted_breakers=len(breakers.value or ()) - len(rows),
             limits=tuple(flatten_groups(groups)[:_MAX_LIMITS]),
             groups=tuple(_list_parts(group, make_key_id) for group in groups),
             rates={glob: policy.rate for glob, policy in plan.tasks.items() if policy.rate is not None},
@@ -157,10 +160,19 @@ def _list_parts(group: LimitGroup, make_key_id: Callable[[str, str], str]) -> Li
 
 
 def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
-    """Close a circuit breaker."""
+    """Close a circuit breaker, for one key or for all."""
     name = request.path["breaker"]
-    note = reset_breaker(context.plan, name, context.app)
-    return ActionResult(f'Closed circuit breaker "{name}". {note or ""}'.strip(), "/limits")
+    key = request.form.get("key") or None
+    note = reset_breaker(context.plan, name, context.app, key)
+    scope = "" if key is None else " for that key"
+    return ActionResult(f'Closed circuit breaker "{name}"{scope}. {note or ""}'.strip(), "/limits")
+
+
+def reset_listed_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Close a circuit breaker whose name or key the user may not see."""
+    breaker = find_breaker(context, request.path["id"])
+    note = reset_breaker(context.plan, breaker.name, context.app, breaker.key)
+    return ActionResult(f"Closed the circuit breaker. {note or ''}".strip(), "/limits")
 
 
 def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -223,7 +235,19 @@ SECTION = ConsoleSection(
         )
     ],
     [
-        ActionRoute("/limits/{breaker}/reset", "reset", reset_circuit_breaker, "Close a circuit breaker"),
+        ActionRoute(
+            "/limits/{breaker}/reset",
+            "reset",
+            reset_circuit_breaker,
+            "Close a circuit breaker",
+            {"key": "Close only the breaker of this key."},
+        ),
+        ActionRoute(
+            "/breakers/{id}/reset",
+            "reset",
+            reset_listed_breaker,
+            "Close the circuit breaker that has this `id` on the Limits page",
+        ),
         ActionRoute(
             "/limits/{limit}/change",
             "limit",

@@ -35,11 +35,11 @@ from celeriac.control.listing.workflows import (
     Node,
     Workflow,
     add_queued_and_lost_tasks,
-    build_pending_workflow,
     build_workflow,
     find_recorded_members,
+    read_workflow,
 )
-from celeriac.errors import AppError, ConsoleError, RecordsError
+from celeriac.errors import AppError, ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending.states import UNFINISHED
 from celeriac.records import RunRecord
@@ -208,15 +208,7 @@ def read_workflow_with_id(
     """Return the workflow that has a group or a step with this id, from the history or else from pending messages."""
 
     def read() -> Workflow | None:
-        try:
-            recorded = build_workflow(context.history, name)
-        except RecordsError as error:
-            if not error.is_not_found:
-                raise
-            return build_pending_workflow(context.plan, context.app(), name)
-        if recorded.name is None:
-            return None
-        return add_queued_and_lost_tasks(context.plan, context.app(), recorded)
+        return read_workflow(context.plan, context.app, context.history, name)
 
     return context.cached_read(("workflow with id", name), read, timeout_s=timeout_s, stale_s=10.0)
 

@@ -34,7 +34,7 @@ _EXCEPTION_NAME = re.compile(r"[A-Za-z_][\w.]*(?=\(|: )")
 #: The facts of `celeriac why` that never contain users' data, and the verdicts whose sentences contain none.
 _SAFE_FACTS = frozenset(
     {"queue", "sent", "worker", "result", "history", "ran", "waited", "run time", "running for", "task id"}
-    | {"no checkpoint for", "batch", "cancelled by", "skipped by", "replayed by", "comes after"}
+    | {"no checkpoint for", "batch", "cancelled by", "skipped by", "replayed by", "comes after", "tasks"}
 )
 _SAFE_VERDICTS = ("fetched", "running", "succeeded", "revoked", "expired", "unknown")
 

@@ -73,7 +73,7 @@ def find_awaited_call(app: Celery, task_id: str, letter: str | None = None) -> A
     if not limits:
         return None
     for limit, wait in OrderedKeys(flow.context).read_waits(limits).items():
-        if wait.is_holding_key:
+        if wait.is_holding_key and not wait.is_throttled:
             (usage,) = flow.context.permits.read_limit_usage([limit])
             return AwaitedCall(task_id=task_id, letter=wait.letter, waiting=usage.parked)
     return None

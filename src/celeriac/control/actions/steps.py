@@ -132,6 +132,8 @@ def _describe_status(step: StepProgress) -> str:
         return f"failed with {step.error}"
     if _is_asleep(step) and (step.event is not None or step.children is not None):
         waiting = f"waiting for {format_count(step.children, 'task')}" if step.children else "waiting"
+        if step.done and step.total:
+            waiting = f"waiting for {step.total - step.done:,} of {step.total:,} tasks"
         return f"{waiting} until {format_local_time(step.wake_at)}" if step.wake_at else waiting
     if _is_asleep(step):
         return f"sleeping until {format_local_time(step.wake_at or step.started_at)}"

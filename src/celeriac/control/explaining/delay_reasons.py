@@ -6,10 +6,12 @@ import time
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
+from celeriac.control.policies.breakers import BreakerReport, find_unclosed_breaker
 from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import CeleriacError
 from celeriac.flow import FlowControl, SharedBreaker
 from celeriac.flow.merging.batches import find_batch_id_of_call
+from celeriac.pending import PendingTask
 from celeriac.plan import Plan
 from celeriac.runtime import effective_task_policy
 from celeriac.units import format_duration
@@ -51,6 +53,15 @@ def find_rate_limit_reservation(
         wait, rate_text = max(known)
         return RateReservation(rate_text, time.time() + wait.total_seconds())
     return RateReservation(waits[0][1]) if waits else None
+
+
+def find_blocking_breaker(plan: Plan, app: Celery, task: PendingTask) -> BreakerReport | None:
+    """Return the circuit breaker that is blocking a task, or None if there is none or the store is unavailable."""
+    settings = effective_task_policy(plan, app, task.task).breaker
+    try:
+        return find_unclosed_breaker(plan, task.breaker_id, settings, task.key)
+    except CeleriacError:
+        return None
 
 
 def find_open_breaker_of_task(plan: Plan, app: Celery, task: str | None) -> str | None:

@@ -13,6 +13,7 @@ from celery.states import READY_STATES
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint, suggest_why
+from celeriac.control.listing.job_progress import JobProgress
 from celeriac.errors import BrokerError
 from celeriac.message.canvas import callback_ids, upcoming_stage_ids, upcoming_task_ids
 from celeriac.pending.states import state_word
@@ -97,12 +98,21 @@ def read_canvas_ids(group: str | None, body: bytes) -> set[str]:
     return {name for name in ids if isinstance(name, str)}
 
 
-def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter | None]) -> VerdictText:
-    """Describe the progress of a group."""
+def describe_group_progress(
+    plan: Plan, app: Celery, members: dict[str, Letter | None], progress: JobProgress | None
+) -> VerdictText:
+    """Describe the progress of a group. `members` are at most a sample of it, and `progress` counts all that it can."""
     states = {task_id: _group_member_state(app, task_id, letter) for task_id, letter in members.items()}
     counts = Counter(states.values())
     known = format_count(len(members), "known task")
     summary = ", ".join(f"{count} {state}" for state, count in counts.most_common())
+    if progress is not None:
+        counts = Counter(unfinished=progress.unfinished, failed=progress.failed)
+        sentence = f"It is a group. {progress.summary}."
+    else:
+        sentence = f"It is a group with {known}: {summary}."
+        if plan.records is None:
+            sentence += " Without [records], its finished tasks are only known if they are dead."
     dead = next((letter for letter in members.values() if letter is not None), None)
     verdict: Verdict = "dead" if dead else "waiting" if counts["unfinished"] else "succeeded"
     if verdict == "succeeded" and (counts["failed"] or counts["revoked"]):
@@ -110,12 +120,8 @@ def describe_group_progress(plan: Plan, app: Celery, members: dict[str, Letter |
     next_step = None
     if dead is not None:
         next_step = dead_letter_replay_hint(dead.id)
-    elif verdict == "waiting":
-        first = next(task_id for task_id, state in states.items() if state == "unfinished")
-        next_step = suggest_why(first, "see where one of them is: ")
-    sentence = f"It is a group with {known}: {summary}."
-    if plan.records is None:
-        sentence += " Without [records], its finished tasks are only known if they are dead."
+    elif unfinished := [task_id for task_id, state in states.items() if state == "unfinished"]:
+        next_step = suggest_why(unfinished[0], "see where one of them is: ")
     return verdict, sentence, next_step
 
 

@@ -119,7 +119,7 @@ def describe_blocked_task(  # noqa: PLR0912, PLR0915 - one case for each kind of
                 next_step = "to let more tasks start, raise its rates in the plan"
         case "breaker":
             sentence = f'{name} is waiting{until}, because the circuit breaker "{subject}" is open.'
-            next_step = suggest_breaker_reset(subject)
+            next_step = suggest_breaker_reset(f"celeriac breakers --reset {quoted}")
         case "pause":
             sentence = f"{name} is waiting, because {subject} is paused{until}."
             next_step = Command(f"celeriac resume {quoted}")
@@ -146,9 +146,9 @@ def suggest_why(task_id: str, introduction: str = "") -> Command:
     return Command(f"{introduction}celeriac why {shell_quote(task_id)}", "task", task_id)
 
 
-def suggest_breaker_reset(breaker: str) -> Command:
+def suggest_breaker_reset(command: str) -> Command:
     """Return the next step for a task whose circuit breaker is open."""
-    return Command(f"once the service works again: celeriac breakers --reset {shell_quote(breaker)}")
+    return Command(f"once the service works again: {command}")
 
 
 def _suggest_letter(letter_id: str, afterwards: str) -> Command:

@@ -22,7 +22,7 @@ from celeriac.control.broker import queue_states_with_consumer_counts, read_paus
 from celeriac.control.explaining.delay_reasons import (
     describe_debounce,
     find_batch_of_call,
-    find_open_breaker_of_task,
+    find_blocking_breaker,
     find_rate_limit_reservation,
 )
 from celeriac.control.explaining.describing import describe_disagreement, describe_task, format_facts
@@ -53,9 +53,17 @@ from celeriac.control.explaining.verdict import (
 )
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.listing.chords import explain_lost_chord
+from celeriac.control.listing.job_progress import JobProgress, count_children, read_job_progress
 from celeriac.control.runs import lifecycle_state
 from celeriac.control.storage.probing import find_unavailable_stores
-from celeriac.errors import BrokerError, CommandError, CoordinationError, RecordsError, ResultsError
+from celeriac.errors import (
+    BrokerError,
+    CeleriacError,
+    CommandError,
+    CoordinationError,
+    RecordsError,
+    ResultsError,
+)
 from celeriac.message.description import describe
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import PendingTask, TaskFilter, TaskLookupResult
@@ -102,6 +110,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         attempt_logs: The recorded log of each attempt, oldest first.
         command: The next step, if it names a command.
         letters: When each dead letter in `facts` died, by its id.
+        job: The counts of its children, or of the tasks of its group, chord or chain.
     """
 
     task_id: str
@@ -120,6 +129,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     attempt_logs: tuple[AttemptLog, ...] = ()
     command: Command | None = None
     letters: dict[str, float] = {}
+    job: JobProgress | None = None
 
 
 def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False) -> Explanation:
@@ -137,7 +147,7 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
     """
     with PendingTasks(plan, lambda: app) as pending:
         explanation = _TaskExplainer(plan, app, pending).explain(task_id)
-    explanation = _add_checkpoints(plan, app, explanation)
+    explanation = _add_children(plan, app, _add_checkpoints(plan, app, explanation))
     if explanation.pending is None or with_preview:
         return explanation
     return replace(explanation, pending=replace(explanation.pending, preview=None, described=None))
@@ -178,15 +188,20 @@ class _TaskExplainer:
 
     def _explain_group_or_unsent_step(self, explanation: Explanation) -> Explanation | None:
         relatives = find_group_members_and_predecessors(self._plan, explanation.task_id)
+        if not (relatives.members or relatives.before):
+            return None
+        try:
+            explanation = _with_job(
+                explanation, read_job_progress(self._plan, self._app, explanation.task_id)
+            )
+        except CeleriacError as error:
+            explanation = _with_uncounted_job(explanation, error)
         if relatives.members:
-            return _explanation_with_verdict(
-                explanation, describe_group_progress(self._plan, self._app, relatives.members)
-            )
-        if relatives.before:
-            return _explain_unsent_workflow_step(
-                explanation, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
-            )
-        return None
+            described = describe_group_progress(self._plan, self._app, relatives.members, explanation.job)
+            return _explanation_with_verdict(explanation, described)
+        return _explain_unsent_workflow_step(
+            explanation, self._search_workers_for_task(self._explain_task(relatives.before[0])), relatives
+        )
 
     def _explain_task(self, task_id: str) -> Explanation:
         lookup = self._pending.find(task_id)
@@ -333,12 +348,14 @@ class _TaskExplainer:
             sentence = f"{sentence} The payload store is unavailable, so tasks with large values are waiting."
         if task.state != "scheduled":
             return verdict, sentence, next_step
-        breaker = find_open_breaker_of_task(plan, app, task.task)
+        breaker = find_blocking_breaker(plan, app, task)
         if task.reason == "breaker" and verdict != "revoked":
-            sentence = f"{sentence} It is blocked by a circuit breaker{f' ({breaker})' if breaker else ''}."
+            sentence = (
+                f"{sentence} It is blocked by a circuit breaker{f' ({breaker.label})' if breaker else ''}."
+            )
         if breaker is not None:
-            facts["breaker"] = f"{breaker} is open, so the tasks that it guards do not run"
-            next_step = next_step or suggest_breaker_reset(breaker)
+            facts["breaker"] = f"{breaker.label} is open, so the tasks that it guards do not run"
+            next_step = next_step or suggest_breaker_reset(breaker.reset_command)
         if (debounce := describe_debounce(plan, app, task.task)) is not None:
             facts["debounce"] = debounce
             sentence = f"{sentence} It {debounce}."
@@ -482,9 +499,13 @@ class _TaskExplainer:
         return matches[0] if matches else None
 
 
+def _id_of_run(explanation: Explanation) -> str:
+    return explanation.facts.get("batch") or explanation.facts.get("task id") or explanation.task_id
+
+
 def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
     facts = explanation.facts
-    task_id = facts.get("batch") or facts.get("task id") or explanation.task_id
+    task_id = _id_of_run(explanation)
     if explanation.verdict in _ENDED or "comes after" in facts:
         return explanation
     try:
@@ -510,6 +531,26 @@ def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Expla
     return _describe_call(explanation, progress) or _describe_checkpoints(
         plan, app, explanation, task_id, progress
     )
+
+
+def _add_children(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
+    if explanation.checkpoints is None:
+        return explanation
+    try:
+        job, checkpoints = count_children(plan, app, _id_of_run(explanation), explanation.checkpoints)
+    except CeleriacError as error:
+        return _with_uncounted_job(explanation, error)
+    return _with_job(replace(explanation, checkpoints=checkpoints), job)
+
+
+def _with_job(explanation: Explanation, job: JobProgress | None) -> Explanation:
+    if job is None or job.total == 1:
+        return explanation
+    return replace(explanation, job=job, facts={**explanation.facts, "tasks": job.summary})
+
+
+def _with_uncounted_job(explanation: Explanation, error: CeleriacError) -> Explanation:
+    return replace(explanation, facts={**explanation.facts, "job": f"could not be searched: {error.message}"})
 
 
 def _current_state(verdict: Verdict, task: PendingTask | None, run: RunRecord | None) -> str | None:

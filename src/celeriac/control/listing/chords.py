@@ -85,14 +85,19 @@ def find_forgotten_chords(plan: Plan, app: Celery, at_most: int = 10) -> list[st
     return list(app.backend.chords.list_unsized_chords(idle_s, idle_s + _FORGOTTEN_REPORTED_S, at_most))
 
 
+def find_unfinished_chord(app: Celery, name: str) -> ChordManifest | None:
+    """Return the unfinished chord whose group, body or header task has the id `name`."""
+    return next(
+        (chord for chord in _iter_unfinished_chords(app, name) if _chord_contains_id(chord, name)), None
+    )
+
+
 def find_lost_chord(plan: Plan, app: Celery, name: str) -> LostChord | None:
     """Return the chord with lost header tasks whose group, body or header task has the id `name`.
 
     Return None if there is no such chord, or if the broker cannot be searched.
     """
-    chord = next(
-        (chord for chord in _iter_unfinished_chords(app, name) if _chord_contains_id(chord, name)), None
-    )
+    chord = find_unfinished_chord(app, name)
     if chord is None:
         return None
     try:
@@ -124,16 +129,19 @@ def _iter_unfinished_chords(app: Celery, name: str | None = None) -> Iterator[Ch
     """Yield the unfinished chords that this process can read, starting with the one whose group id is `name`."""
     if not isinstance(app.backend, ChordBackend):
         return
-    ids = list(app.backend.chords.list_open_chords(_MAX_CHORDS_READ))
-    if name is not None and app.backend.chords.read_progress(name) is not None:
-        ids.insert(0, name)
-    for group_id in ids:
+    for group_id in _iter_group_ids(app.backend, name):
         try:
             chord = read_unfinished_chord(app, group_id)
         except SecurityError:
             continue
         if chord is not None:
             yield chord
+
+
+def _iter_group_ids(backend: ChordBackend, name: str | None) -> Iterator[str]:
+    if name is not None and backend.chords.read_progress(name) is not None:
+        yield name
+    yield from backend.chords.list_open_chords(_MAX_CHORDS_READ)
 
 
 def _chord_contains_id(chord: ChordManifest, name: str) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -97,6 +97,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: The number of the earliest step that has failed or is unfinished.
         lost: For each chord whose header tasks are lost, a sentence that names them.
         name: Its first task and its last step. None means that the tasks have only sent each other with `delay()`.
+        sender_id: The task that has sent it, if that is drawn although it is no part of it.
     """
 
     root_id: Public[str]
@@ -108,6 +109,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: int | None = None
     lost: Public[tuple[str, ...]] = ()
     name: Public[str | None] = None
+    sender_id: Public[str | None] = None
 
     def count_tasks(self, state: str) -> int:
         """Return the number of its tasks in a state."""
@@ -166,11 +168,15 @@ def build_workflow(history: History, member_id: str) -> Workflow:
     """
     members = find_recorded_members(history, member_id)
     name, runs = workflow_name(members.runs), list(members.relatives.values())
+    sender_id = None
     if name is not None:
         # The task that sent the workflow is drawn too, if no action can seem to apply to it.
         sender = members.relatives.get(first_run(members.runs).run.description.parent_id or "")
         is_drawn = sender and sender.outcome.state == "succeeded" and sender not in members.runs
-        runs = [sender, *members.runs] if sender and is_drawn else members.runs
+        runs = members.runs
+        if sender and is_drawn:
+            runs = [sender, *runs]
+            sender_id = sender.run.task_id
     start = members.relatives.get(member_id)
     root_id = (start.run.description.root_id or member_id) if start else member_id
     if not any(member_id in (run.run.task_id, run.run.description.group_id) for run in runs):
@@ -180,6 +186,7 @@ def build_workflow(history: History, member_id: str) -> Workflow:
     return Workflow(
         root_id=root_id,
         name=name,
+        sender_id=sender_id,
         nodes=nodes,
         count=len(ordered),
         is_cut=len(runs) >= MAX_RUNS,
@@ -187,6 +194,19 @@ def build_workflow(history: History, member_id: str) -> Workflow:
         seen_at=max(run.outcome.seen_at for run in ordered),
         waiting_for=_first_failed_or_unfinished_step(nodes),
     )
+
+
+def read_workflow(plan: Plan, load: Callable[[], Celery], history: History, name: str) -> Workflow | None:
+    """Return the workflow that has a group or a step with this id, from the history or else from pending messages."""
+    try:
+        recorded = build_workflow(history, name)
+    except RecordsError as error:
+        if not error.is_not_found:
+            raise
+        return build_pending_workflow(plan, load(), name)
+    if recorded.name is None:
+        return None
+    return add_queued_and_lost_tasks(plan, load(), recorded)
 
 
 def build_pending_workflow(plan: Plan, app: Celery, name: str) -> Workflow | None:

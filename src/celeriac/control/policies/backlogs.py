@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -18,6 +18,7 @@ from celeriac.coordination.permits import RESEND_AFTER, ParkedMessage, ParkedTas
 from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.blocked.tasks import key_of_stored_message
+from celeriac.flow.throttling.breaker_index import breaker_id_in_policy
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
 from celeriac.message.wire import MessageFilter
@@ -113,14 +114,14 @@ def wake_tasks_of_rate(app: Celery, rate_of: Callable[[TaskMessage], object]) ->
         _make_due(app, channel, messages)
 
 
-def wake_tasks_of_breaker(app: Celery, name: str) -> None:
-    """Make the tasks due that the breaker in their policy has deferred."""
+def wake_tasks_of_breakers(app: Celery, ids: Collection[str]) -> None:
+    """Make the tasks due that the breakers with these ids have deferred."""
     context = get_flow_control(app).context
     with open_channel_if_messages_removable(app) as channel:
         messages = []
         for message, task in _deferred_messages(app, channel, "breaker"):
-            breaker = context.policy_for_task(task.name).breaker
-            if breaker is not None and breaker.name == name:
+            # The message names no breaker if the store was unavailable, or if release 0.6 has deferred it.
+            if (task.breaker or breaker_id_in_policy(context.policy_for_task(task.name), task.key)) in ids:
                 messages.append(message)
         _make_due(app, channel, messages)
 

@@ -34,6 +34,7 @@ from celeriac.flow.throttling.ledger import describe_rates
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan, Policy, SharedLimit, matching_task_pattern, policy_for
+from celeriac.plan.rules.flow import named_rates_of
 
 #: The keys that are listed under each limit, besides those with an override. Its totals include the others.
 _MAX_KEYS_LISTED = 1000
@@ -50,7 +51,11 @@ _ORDERED_WAITS = {
     "scheduled": "a retry or a suspended call",
     "late": "an overdue call",
     "letter": "a dead letter",
+    "breaker": "a circuit breaker",
+    "rate": "the rate",
 }
+#: For this many ordered keys of a limit, a request finds out whether their first call is parked at named rates.
+_MAX_FIRST_CALLS_LOCATED = 50
 _KINDS: tuple[Kind, ...] = ("task", "limit", "task_rate", "limit_rate")
 _SHARED_KINDS = ("limit", "limit_rate")
 
@@ -441,8 +446,10 @@ class _UsageReader:
         named = [part for part in counted if part != whole]
         listed = self._choose_listed_parts(entry, named)
         unlisted = len(named) - len(listed) + self._unnamed_keys[entry]
-        parts = [self._build_report(part, omits_keys=unlisted > 0) for part in listed]
         settings = self._declared.get(entry)
+        if isinstance(settings, Policy) and named_rates_of(self._plan, settings):
+            self._locate_first_calls([whole, *listed[:_MAX_FIRST_CALLS_LOCATED]])
+        parts = [self._build_report(part, omits_keys=unlisted > 0) for part in listed]
         if isinstance(settings, SharedLimit):
             kind = "fair" if settings.fair else "shared"
         elif settings is not None and settings.ordered:
@@ -458,6 +465,11 @@ class _UsageReader:
             parts=tuple(sorted(parts, key=_busiest_first)),
             unlisted_parts=unlisted,
         )
+
+    def _locate_first_calls(self, parts: Sequence[LimitPart]) -> None:
+        for counts in map(self._counts.__getitem__, parts):
+            if counts.first_call is not None:
+                counts.first_call = OrderedKeys(self._context).check_lines_of_rates(counts.first_call)
 
     def _build_report(self, part: LimitPart, *, omits_keys: bool) -> LimitReport:
         counts = self._counts[part]
@@ -505,8 +517,9 @@ class _UsageReader:
         )
 
     def _describe_wait(self, report: LimitReport, counts: _Counts, whole: _Counts) -> str | None:
-        if counts.first_call is not None and (report.waiting or counts.first_call.cause == "letter"):
-            return _ORDERED_WAITS[counts.first_call.cause]
+        wait = counts.first_call
+        if wait is not None and (report.waiting or wait.letter or wait.is_throttled):
+            return _ORDERED_WAITS[wait.cause]
         if not report.waiting:
             return None
         is_paused = self._context.overrides.find_pause_target_for_task(report.name, report.key or "")
@@ -518,7 +531,7 @@ class _UsageReader:
 
 
 def _advise(wait: KeyWait, waiting: int) -> str | None:
-    if not wait.is_holding_key or not (waiting or wait.letter):
+    if wait.is_throttled or not wait.is_holding_key or not (waiting or wait.letter):
         return None
     return f"Waiting for {wait.describe()}. Next step: {wait.advise()}"
 

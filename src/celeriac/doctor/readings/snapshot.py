@@ -467,8 +467,7 @@ class SystemSnapshot:
             return schedules.notable_reports()
 
     def _read_breaker_reports(self) -> list[breakers.BreakerReport]:
-        named = any(policy.breaker for policy in self.plan.tasks.values())
-        if not named or not tables_exist(self.plan.coordination, self.plan.folder):
+        if not tables_exist(self.plan.coordination, self.plan.folder):
             return []
         return breakers.list_breaker_reports(self.plan)
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from celeriac.app.pending.fallback import inactive_broker_store_name
 from celeriac.control.listing.dead_parts import ChordWithDeadParts
+from celeriac.control.policies.breakers import BreakerReport
 from celeriac.doctor.finding import (
     CallQuery,
     Fact,
@@ -54,6 +55,8 @@ _AWAITED = {
     "letter": ("an earlier call's dead letter", "dead letter", "ordered keys"),
     "late": ("an earlier call that is overdue", "overdue call", "ordered keys with overdue calls"),
     "scheduled": ("an earlier call that is delayed", "delayed call", "ordered keys with delayed calls"),
+    "breaker": ("a circuit breaker", "blocked call", "ordered keys behind circuit breakers"),
+    "rate": ("a rate limit", "blocked call", "ordered keys behind rate limits"),
 }
 _BACKLOG_FIX = (
     "find the limit with `celeriac limits`, then raise it or send fewer tasks; more workers would not help"
@@ -184,11 +187,21 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
     """A circuit breaker is open.
 
     The tasks that it guards wait until the cool-down ends and a trial run succeeds.
+
+    The breakers of single keys, and those that are made in code, are counted together and are only advice.
     """
+    parts: dict[str, list[BreakerReport]] = {}
     for breaker in snapshot.breakers.result():
         open_s = snapshot.now - breaker.since if breaker.since else 0.0
-        if breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S:
-            reset = f"celeriac breakers --reset {shell_quote(breaker.name)}"
+        is_in_use = breaker.state == "open" and open_s <= breaker.cool_down_s + _RETRY_WITHIN_S
+        if not is_in_use or breaker.open_keys is not None or breaker.project is not None:
+            continue
+        if not breaker.is_in_plan:
+            parts.setdefault("", []).append(breaker)
+        elif breaker.key is not None:
+            parts.setdefault(breaker.name, []).append(breaker)
+        else:
+            reset = breaker.reset_command
             yield Finding(
                 title=f'Circuit breaker "{breaker.name}" is open',
                 task=next(iter(breaker.tasks), None),
@@ -205,6 +218,33 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     "cool_down_s": breaker.cool_down_s,
                 },
             )
+    for name, breakers in parts.items():
+        yield _describe_open_parts(name, breakers)
+
+
+def _describe_open_parts(name: str, breakers: Sequence[BreakerReport]) -> Finding:
+    """Describe the open keys of a breaker, or without a name, the breakers in code. Both can name customers."""
+    tasks = sorted({task for breaker in breakers for task in breaker.tasks})
+    if name:
+        title = f'Circuit breaker "{name}" is open for some keys'
+        message = f"it has opened for {format_count(len(breakers), 'key')} after repeated failures"
+    else:
+        title = "A circuit breaker in code is open"
+        message = f"{format_count(len(breakers), 'breaker', 'has', 'have')} opened after repeated failures"
+    if tasks:
+        message += f"; some calls of {format_short_name_list(tasks)} cannot run"
+    return Finding(
+        title=title,
+        level="advice",
+        task=next(iter(tasks), None),
+        subject=Subject("breaker", name or "in code"),
+        affected=len(breakers),
+        unit="key" if name else "breaker",
+        commands=("celeriac breakers",),
+        message=message,
+        fix="see which are open: celeriac breakers; each closes by itself once a trial call succeeds",
+        facts={"open": len(breakers)},
+    )
 
 
 @rule(code="DOC-504", name="spool-waiting", level="trouble", reads=("spool",))
@@ -307,7 +347,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     It is reported when the oldest blocked task is older than its queue's `max_wait`, or else than one minute. It is
     trouble after `[alerts].oldest_age`, and for a concurrency limit also after `max_wait`. A rate delays tasks by
     design. This rule also reports the tasks that are waiting for a deploy, and the calls of an `ordered` key that
-    are waiting for a dead letter, a long retry or an overdue call.
+    are waiting for a dead letter, a long retry, an overdue call, a circuit breaker or a rate.
     """
     blocked = snapshot.blocked.result()
     oldest_s = snapshot.plan.alerts.oldest_age.total_seconds()
@@ -382,6 +422,7 @@ def _describe_held_keys(snapshot: SystemSnapshot, group: HeldKeyGroup, oldest_s:
         error = truncate(error_line(snapshot.awaited_errors.result().get(wait.task_id, "")), _MAX_ERROR_CHARS)
     if error:
         message += f"; {'the first' if ids[1:] else 'it'} failed with {error}"
+    or_skipped = "" if wait.is_throttled else " or is skipped"
     return Finding(
         at=f"queue {group.queue} ({place})",
         title=f"{task} is waiting for {title}",
@@ -391,7 +432,7 @@ def _describe_held_keys(snapshot: SystemSnapshot, group: HeldKeyGroup, oldest_s:
         unit="blocked call",
         calls=CallQuery(queue=group.queue, state="blocked"),
         subject=Subject("dead-letters") if wait.letter else Subject("queue", group.queue),
-        impact="Later calls with the same key do not start until that call has ended or is skipped.",
+        impact=f"Later calls with the same key do not start until that call has ended{or_skipped}.",
         message=message,
         quoted_error=error,
         limit_key=group.sample[0].first.key or "",
@@ -399,7 +440,7 @@ def _describe_held_keys(snapshot: SystemSnapshot, group: HeldKeyGroup, oldest_s:
         queues=(group.queue,),
         fix=wait.advise(),
         commands=wait.commands(),
-        remedies=(Remedy("skip", wait.task_id),),
+        remedies=() if wait.is_throttled else (Remedy("skip", wait.task_id),),
         facts={"blocked": group.waiting, "keys": len(group.limits)},
     )
 

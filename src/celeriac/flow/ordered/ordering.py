@@ -21,9 +21,10 @@ from celeriac.coordination.permits import (
 )
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.key_names import Kind
+from celeriac.flow.key_names import RATE_KINDS, Kind
 from celeriac.flow.messages import decode_stored_message, permit_ticket_of_task_id, ticket_of
 from celeriac.flow.ordered.lines import line_of_subject
+from celeriac.flow.throttling.deferrals import THROTTLES, read_deferrals
 from celeriac.message import TaskMessage
 from celeriac.pending.store import WaitCause
 from celeriac.redaction import shell_quote
@@ -67,6 +68,11 @@ class KeyWait(NamedTuple):
         """Whether the key is standing still, and not just busy."""
         return self.cause not in ("running", "queued")
 
+    @property
+    def is_throttled(self) -> bool:
+        """Whether a breaker or a rate is holding the call back. Skipping it would only make the next call wait."""
+        return self.cause in THROTTLES
+
     def describe(self) -> str:
         """Return the phrase that follows "waiting for"."""
         states = {
@@ -74,6 +80,8 @@ class KeyWait(NamedTuple):
             "queued": "is waiting to start",
             "scheduled": "is waiting for a retry or for the end of a wait",
             "late": "is overdue, because the workers are busy or its message was lost",
+            "breaker": "is waiting for a circuit breaker",
+            "rate": "is waiting for a rate limit",
             "letter": f"is dead letter {self.letter}",
         }
         return f"call {self.task_id}, which {states[self.cause]}"
@@ -83,6 +91,10 @@ class KeyWait(NamedTuple):
         first, skip = self.commands()
         if self.cause == "running":
             return first
+        if self.cause == "breaker":
+            return f"see which breaker is open, and how to close it: {first}"
+        if self.cause == "rate":
+            return f"see which rate it is waiting for: {first}"
         purpose = "see where it is" if self.letter is None else "fix the cause and replay it"
         return f"{purpose}: {first}; to continue without it, skip it: {skip}"
 
@@ -287,10 +299,23 @@ class OrderedKeys:
         holders = permits.read_holders([limit for limit in limits if limit in ordered])
         turns = {limit: found[0] for limit, found in holders.items() if found}
         parked = permits.select_parked_tickets([turn.ticket for turn in turns.values() if turn.is_overdue])
-        return {
+        waits = {
             limit: _explain(turn, letters.get(limit), is_parked=turn.ticket in parked)
             for limit, turn in turns.items()
         }
+        delayed = {turns[limit].ticket: limit for limit, wait in waits.items() if wait.cause == "scheduled"}
+        for ticket, throttle in read_deferrals(self._context, list(delayed)).items():
+            waits[delayed[ticket]] = waits[delayed[ticket]]._replace(cause=throttle)
+        return waits
+
+    def check_lines_of_rates(self, wait: KeyWait) -> KeyWait:
+        """Return a wait with the cause "rate" if its call is parked in front of named rates. This costs a request."""
+        if wait.cause != "queued":
+            return wait
+        found = self._context.permits.find_parked_task(permit_ticket_of_task_id(wait.task_id))
+        if found is not None and self._names.parse_permit_queue_name(found[0].limit)[0] in RATE_KINDS:
+            return wait._replace(cause="rate")
+        return wait
 
     def find_held_keys(self) -> HeldKeys:
         """Count the keys that are standing still, and describe some of them, without creating the store."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache
@@ -12,15 +14,20 @@ from uuid import uuid4
 import msgspec
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.coordination import ABSENT, Coordination
+from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
 from celeriac.errors import BreakerOpen, CoordinationError, FlowError
 from celeriac.events import emit
+from celeriac.flow.throttling.breaker_index import BreakerIndex, ListedBreaker, breaker_id
 from celeriac.plan import Breaker
 from celeriac.system.clock import Clock
 from celeriac.system.loops import BackgroundLoop
 
 #: If a breaker is unused for this long, its stored state expires, which closes it.
 _STATE_TTL = timedelta(days=7)
+#: The same for the closed breaker of a key, so that the store does not keep every key that has ever failed.
+_CLOSED_KEY_TTL = timedelta(hours=1)
+#: How many states one request reads or writes.
+_CHUNK = 1000
 #: How many write conflicts with other callers are retried before the breaker counts as unavailable.
 _MAX_WRITE_ATTEMPTS = 5
 #: How long a task is deferred while the store is unavailable.
@@ -43,17 +50,39 @@ class AdmittedCall(NamedTuple):
     probe: HalfOpenProbeLease | None = None
 
 
+class BreakerUser(NamedTuple):
+    """The plan and the task whose calls a breaker guards. Reports show them for a breaker that is made in code."""
+
+    plan: str = ""
+    task: str = ""
+
+
 class SharedBreaker:
     """One circuit breaker. It is safe to use from several threads, and after a fork.
 
     Every admitted call must be ended with `record_success`, `record_failure` or `record_inconclusive`.
+
+    Args:
+        key: The key that has this breaker to itself, as it travels in headers. None means that all calls share it.
     """
 
-    def __init__(self, settings: Breaker, store: Coordination, clock: Clock | None = None) -> None:
+    def __init__(
+        self,
+        settings: Breaker,
+        store: Coordination,
+        clock: Clock | None = None,
+        *,
+        key: str | None = None,
+        user: BreakerUser = BreakerUser(),  # noqa: B008 - immutable
+    ) -> None:
         self.settings = settings
+        self.key = key
+        self.id = breaker_id(settings.name, key)
+        self._user = user
         self._store = store
         self._now = clock.wall if clock else store.clock.now
-        self._key = f"breaker:{settings.name}"
+        self._key = _state_key(settings.name, key)
+        self._label = settings.name if key is None else f"{settings.name}={key}"
 
     def admit_call(self) -> AdmittedCall:
         """Admit a call.
@@ -73,7 +102,7 @@ class SharedBreaker:
                 version = self._write_state_if_unchanged(version, probing)
                 if version:
                     probe.start_renewing()
-                    emit("flow", "breaker.probing", breaker=self.settings.name)
+                    emit("flow", "breaker.probing", breaker=self._label)
                     return AdmittedCall(probing, version, probe)
         except CoordinationError as error:
             raise self._log_outage_and_build_open_error(error) from error
@@ -81,14 +110,26 @@ class SharedBreaker:
 
     def record_success(self, call: AdmittedCall) -> None:
         """Record a success. A successful probe closes the breaker."""
-        if call.probe is not None and self._finish_probe_with_state(call, "closed"):
-            emit("flow", "breaker.closed", breaker=self.settings.name)
+        if call.probe is None:
+            return
+        call.probe.stop_renewing()
+        with self._suppress_store_outages():
+            index = BreakerIndex(self._store)
+            # Read the entry first, so that this cannot remove the entry of a later opening.
+            listed = index.find([self.id])
+            # The version has changed if the probe took so long that another has replaced it.
+            if self._write_state_if_unchanged(
+                call.version, call.standing.transitioned_to("closed", self._now())
+            ):
+                emit("flow", "breaker.closed", breaker=self._label)
+                index.remove(listed)
 
     def record_failure(self, passage: AdmittedCall) -> None:
         """Record a failure. A failed probe reopens the breaker."""
         if passage.probe is not None:
-            if self._finish_probe_with_state(passage, "open"):
-                self._log_breaker_opened(1)
+            passage.probe.stop_renewing()
+            with self._suppress_store_outages():
+                self._open(passage.standing, passage.version, failures=1)
             return
         settings = self.settings
         with self._suppress_store_outages():
@@ -97,8 +138,8 @@ class SharedBreaker:
                 return
             state, version = self._load_state()
             # Ignore calls that started before the breaker's last state change.
-            if state.turn == passage.standing.turn and self._transition_to(state, version, "open"):
-                self._log_breaker_opened(failures)
+            if state.turn == passage.standing.turn:
+                self._open(state, version, failures)
 
     def record_inconclusive(self, call: AdmittedCall) -> None:
         """Record a call that was neither a success nor a failure. If it was the probe, the next call probes."""
@@ -119,47 +160,62 @@ class SharedBreaker:
 
     def reset(self) -> None:
         """Close the breaker."""
-        state, version = self._load_state()
-        while state.state != "closed" and not self._transition_to(state, version, "closed"):
-            state, version = self._load_state()
-        emit("flow", "breaker.reset", breaker=self.settings.name)
+        self.reset_all(self._store, [self])
+
+    @staticmethod
+    def reset_all(store: Coordination, breakers: Sequence[SharedBreaker]) -> None:
+        """Close breakers, with a few requests for each thousand."""
+        index = BreakerIndex(store)
+        listed = index.find([breaker.id for breaker in breakers])
+        keys_by_ttl: dict[timedelta, list[str]] = defaultdict(list)
+        for breaker in breakers:
+            keys_by_ttl[breaker._state_ttl("closed")].append(breaker._key)
+        for ttl, keys in keys_by_ttl.items():
+            for start in range(0, len(keys), _CHUNK):
+                _close_states(store, keys[start : start + _CHUNK], ttl)
+        index.remove(listed)
+        for name in dict.fromkeys(breaker.settings.name for breaker in breakers):
+            emit("flow", "breaker.reset", breaker=breakers[0]._label if len(breakers) == 1 else name)
 
     @property
     def _probe_lease_ttl(self) -> timedelta:
         # A live probe keeps renewing its lease. One that dies is replaced after this time.
         return max(self.settings.cool_down, timedelta(seconds=1))
 
-    def _finish_probe_with_state(self, call: AdmittedCall, state: str) -> bool:
-        """End a probe. Return False if it took so long that another probe has replaced it."""
-        assert call.probe is not None
-        call.probe.stop_renewing()
-        with self._suppress_store_outages():
-            return self._transition_to(call.standing, call.version, state)
-        return False
-
-    def _transition_to(self, current: BreakerState, version: int, state: str) -> bool:
-        next_state = current.transitioned_to("open" if state == "open" else "closed", self._now())
-        if state == "open":
-            # Write the timer first, because an open breaker without one would allow a probe immediately.
-            self._store.compare_and_swap(
-                self._state_timer_key(next_state), ABSENT, b"", self.settings.cool_down
-            )
-        return bool(self._write_state_if_unchanged(version, next_state))
+    def _open(self, current: BreakerState, version: int, failures: int) -> None:
+        """Open the breaker and list it, unless its state has changed since it had this version."""
+        settings = self.settings
+        opened = current.transitioned_to("open", self._now())
+        # Write the timer first, because an open breaker without one would allow a probe immediately.
+        self._store.compare_and_swap(self._state_timer_key(opened), ABSENT, b"", settings.cool_down)
+        if not self._write_state_if_unchanged(version, opened):
+            return
+        cool_down_s = settings.cool_down.total_seconds()
+        emit("flow", "breaker.opened", breaker=self._label, failures=failures, cool_down_s=cool_down_s)
+        entry = ListedBreaker(
+            name=settings.name,
+            key=self.key,
+            failures=settings.failures,
+            cool_down_s=cool_down_s,
+            plan=self._user.plan,
+            task=self._user.task,
+            expires_at=self._store.clock.now() + self._state_ttl("open").total_seconds(),
+        )
+        BreakerIndex(self._store).add([entry])
 
     def _load_state(self) -> tuple[BreakerState, int]:
-        document = self._store.load_document(self._key)
-        if document is None:
-            return BreakerState(), ABSENT
-        try:
-            return decode_breaker_state(document.value), document.version
-        except msgspec.DecodeError:
-            # Treat an unreadable state as closed. The next change overwrites it.
-            return BreakerState(), document.version
+        return _parse_state(self._store.load_document(self._key))
 
     def _write_state_if_unchanged(self, version: int, state: BreakerState) -> int:
         return self._store.compare_and_swap(
-            self._key, version, encode_breaker_state(state), max(_STATE_TTL, self.settings.cool_down * 10)
+            self._key, version, encode_breaker_state(state), self._state_ttl(state.state)
         )
+
+    def _state_ttl(self, state: State) -> timedelta:
+        if state == "closed" and self.key is not None:
+            # The turn starts again from 0 afterwards, so the failures of earlier turns must have expired.
+            return max(_CLOSED_KEY_TTL, self.settings.window)
+        return max(_STATE_TTL, self.settings.cool_down * 10)
 
     def _state_timer_key(self, state: BreakerState) -> str:
         return f"{self._key}:{state.timer}"
@@ -172,13 +228,16 @@ class SharedBreaker:
             wait_s = min(max(cool_down_s / 4, _MIN_RECHECK_S), _MAX_RECHECK_S)
         # Add jitter, so that the waiting tasks do not all return at the same time.
         wait_s = min(wait_s, cool_down_s) + min(cool_down_s / 10, _MAX_RECHECK_S) * random()  # noqa: S311
-        return BreakerOpen(
+        standing = "being probed" if state.state == "probing" else "open"
+        calls = "calls" if self.key is None else "the calls of this key"
+        refusal = BreakerOpen(
             "FLOW-001",
-            f'the breaker "{self.settings.name}" is {"being probed" if state.state == "probing" else "open"}: '
-            "calls are blocked.",
+            f'the breaker "{self.settings.name}" is {standing}: {calls} are blocked.',
             wait=timedelta(seconds=wait_s),
             fix="fix the service that it guards; the first call after the cool-down tests it",
         )
+        refusal.breaker_id = self.id
+        return refusal
 
     def _log_outage_and_build_open_error(self, error: CoordinationError) -> BreakerOpen:
         emit("flow", "breaker.blind", breaker=self.settings.name, error=error.message)
@@ -193,15 +252,6 @@ class SharedBreaker:
 
     def _suppress_store_outages(self) -> suppress:
         return _LogAndSuppressStoreErrors(self.settings.name)
-
-    def _log_breaker_opened(self, failures: int) -> None:
-        emit(
-            "flow",
-            "breaker.opened",
-            breaker=self.settings.name,
-            failures=failures,
-            cool_down_s=self.settings.cool_down.total_seconds(),
-        )
 
 
 class _LogAndSuppressStoreErrors(suppress):
@@ -248,6 +298,44 @@ def encode_breaker_state(state: BreakerState) -> bytes:
 def decode_breaker_state(value: bytes) -> BreakerState:
     """Deserialize a breaker's state. Raises `msgspec.DecodeError`."""
     return msgspec.json.decode(value, type=BreakerState)
+
+
+def select_unclosed(
+    store: Coordination, listed: Sequence[ListedBreaker]
+) -> Iterator[tuple[ListedBreaker, BreakerState]]:
+    """Yield those entries of the `BreakerIndex` that are open or probing, each with its state."""
+    for start in range(0, len(listed), _CHUNK):
+        chunk = listed[start : start + _CHUNK]
+        documents = store.load_documents([_state_key(entry.name, entry.key) for entry in chunk])
+        for entry, (state, _) in zip(chunk, map(_parse_state, documents), strict=True):
+            if state.state != "closed":
+                yield entry, state
+
+
+def _state_key(name: str, key: str | None) -> str:
+    return f"breaker:{name}" if key is None else f"breaker:key:{breaker_id(name, key)}"
+
+
+def _parse_state(document: VersionedValue | None) -> tuple[BreakerState, int]:
+    if document is None:
+        return BreakerState(), ABSENT
+    try:
+        return decode_breaker_state(document.value), document.version
+    except msgspec.DecodeError:
+        # Treat an unreadable state as closed. The next change overwrites it.
+        return BreakerState(), document.version
+
+
+def _close_states(store: Coordination, keys: Sequence[str], ttl: timedelta) -> None:
+    while keys:
+        now = store.clock.now()
+        writes = [
+            ConditionalWrite(key, version, encode_breaker_state(state.transitioned_to("closed", now)))
+            for key, (state, version) in zip(keys, map(_parse_state, store.load_documents(keys)), strict=True)
+            if state.state != "closed"
+        ]
+        versions = store.compare_and_swap_many(writes, ttl)
+        keys = [write.key for write, version in zip(writes, versions, strict=True) if version == ABSENT]
 
 
 class HalfOpenProbeLease:

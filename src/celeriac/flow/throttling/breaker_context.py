@@ -13,8 +13,10 @@ from typing import Any, Self, TypeVar, cast
 
 from celery import Celery, current_app
 
+from celeriac.compat.celery import current_task
 from celeriac.errors import AppError
 from celeriac.flow.control import FlowControl
+from celeriac.message.received import running_message
 from celeriac.plan import Breaker
 from celeriac.runtime import flow_of
 
@@ -33,6 +35,7 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
 
     Args:
         name: The breaker's name. If the plan declares it, the plan's settings override the other arguments.
+            With `per_key`, it is the breaker of the running task's key.
         failures: How many failures within `window` open it.
         window: The period over which failures are counted.
         cool_down: How long it stays open before one call probes the service.
@@ -53,7 +56,10 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
 
     def __enter__(self) -> Self:
         """Raise `BreakerOpen` if the breaker is open, or `AppError` if the current app has no plan."""
-        breaker_context = _current_flow_control().guard_with_breaker(self._settings, self._failure_classes)
+        task = current_task()
+        message = None if task is None else running_message(task.name, task.request)
+        flow = _current_flow_control()
+        breaker_context = flow.guard_with_breaker(self._settings, self._failure_classes, message=message)
         breaker_context.__enter__()
         _entered.set((*_entered.get(), breaker_context))
         return self

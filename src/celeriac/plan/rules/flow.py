@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from msgspec.structs import replace
+
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.names import NAME
+from celeriac.plan.rules.priorities import warn_of_priorities_under_rates
 from celeriac.plan.rules.tasks import DOTTED_PATH
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
 from celeriac.system.patterns import LazyPattern
@@ -23,6 +26,7 @@ def validate_flow_control_settings(plan: Plan, report: ProblemReport) -> None:
     """Report invalid or ineffective flow-control settings."""
     _check_all_circuit_breakers(plan, report)
     _check_rate_limits(plan, report)
+    warn_of_priorities_under_rates(plan, report)
     _check_concurrency_and_shared_limits(plan, report)
     _check_unique_and_debounce_settings(plan, report)
 
@@ -37,8 +41,10 @@ def _check_all_circuit_breakers(plan: Plan, report: ProblemReport) -> None:
         path: PlanPath = ("tasks", glob, "breaker")
         _check_breaker_name_and_exceptions(report, path, breaker)
         _check_expiry_against_breaker_cool_down(report, glob, policy, breaker)
-        known = first_by_name.setdefault(breaker.name, (glob, breaker))
-        if known[1] != breaker:
+        _check_breaker_scope(report, glob, policy, breaker)
+        settings = replace(breaker, per_key=bool(breaker.per_key))
+        known = first_by_name.setdefault(breaker.name, (glob, settings))
+        if known[1] != settings:
             report.add(
                 path,
                 "PLAN-070",
@@ -80,6 +86,26 @@ def _check_breaker_name_and_exceptions(report: ProblemReport, path: PlanPath, br
                 f'"{truncate_text(exception)}" is not the dotted path of an exception class.',
                 fix='include its module, as in "smtplib.SMTPException"',
             )
+
+
+def _check_breaker_scope(report: ProblemReport, glob: str, policy: Policy, breaker: Breaker) -> None:
+    if policy.key is not None and breaker.per_key is None:
+        report.add(
+            ("tasks", glob, "breaker"),
+            "PLAN-166",
+            f'all keys share the breaker "{truncate_text(breaker.name)}", so the failures of one key stop the others.',
+            fix="in the breaker, set per_key = true if each key calls a service of its own, or per_key = false if "
+            "they all call the same one",
+            severity="warning",
+        )
+    if policy.key is None and breaker.per_key:
+        report.add(
+            ("tasks", glob, "breaker", "per_key"),
+            "PLAN-167",
+            "the breaker applies to each key, but these tasks have no key.",
+            fix='name the argument that identifies the customer, as in key = "customer", or remove per_key',
+            needs=[("tasks", glob, "key")],
+        )
 
 
 def _check_expiry_against_breaker_cool_down(
@@ -221,7 +247,8 @@ def _check_concurrency_and_shared_limits(plan: Plan, report: ProblemReport) -> N
                 needs=[("tasks", glob, "key")],
             )
         uses = (getattr(policy, setting) for setting in _SETTINGS_WITH_KEY)
-        is_key_used = any(uses) or is_shared_fairly or plan.records is not None
+        has_key_breakers = policy.breaker is not None and policy.breaker.per_key
+        is_key_used = any(uses) or is_shared_fairly or has_key_breakers or plan.records is not None
         if policy.key is not None and not is_key_used:
             report.add(
                 ("tasks", glob, "key"),

@@ -37,6 +37,8 @@ class Breaker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     window: The period over which failures are counted.
     cool_down: How long the breaker stays open before it allows one trial call.
     on: The exception classes that count as failures, including their subclasses.
+    per_key: Whether each value of the task's `key` has a breaker of its own. By default, all keys share one breaker,
+        and `celeriac check` asks you to choose.
     """
 
     name: str
@@ -44,6 +46,7 @@ class Breaker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     window: Duration = timedelta(seconds=60)
     cool_down: Duration = timedelta(seconds=60)
     on: tuple[str, ...] = ("builtins.Exception",)
+    per_key: bool | None = None
 
 
 class Unique(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -148,7 +151,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         discarded. Requires `concurrency = 1`.
     key: An argument name, or a path such as "order.customer". `rate`, `concurrency`, `unique` and `debounce` then
         apply per value instead of per task, across all tasks that match this entry. Batches are also grouped by this
-        value. Operators can find tasks by it.
+        value, and so is a breaker with `per_key`. Operators can find tasks by it.
     key_position: Where a call passes the argument that `key` names, if not by name: 0 for the first argument of
         `delay()`, 1 for the second. Set it if the task takes `*args`, or a decorator or a base class hides its
         parameters. `celeriac check` warns if it is needed.

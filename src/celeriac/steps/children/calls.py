@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
 from celery import states
@@ -28,8 +29,9 @@ from celeriac.publish import PartlySent, send_many
 from celeriac.publish.continuations import continuing
 from celeriac.steps.arguments import current_steps, misuse, refusal, seconds_of
 from celeriac.steps.children.canvas import Layout, Workflow, map_layout, positions_in
-from celeriac.steps.children.eager_calls import run_here
+from celeriac.steps.children.eager_calls import gather_here, run_here
 from celeriac.steps.children.matching import SignatureDigests
+from celeriac.steps.children.partial_results import decode_partial_result, encode_partial_result
 from celeriac.steps.children.reports import ChildReports
 from celeriac.steps.journals.administration import cancel_children
 from celeriac.steps.journals.documents import Call, Entry
@@ -44,7 +46,13 @@ _MAX_CHANGED_CALLS = 10
 
 
 def call(
-    name: str, signature: Signature, /, *, wait: bool = True, timeout: str | timedelta | float | None = None
+    name: str,
+    signature: Signature,
+    /,
+    *,
+    wait: bool = True,
+    timeout: str | timedelta | float | None = None,
+    return_exceptions: bool = False,
 ) -> Any:
     """Send other tasks once, and return their result. The task occupies no slot while it waits for them.
 
@@ -58,6 +66,8 @@ def call(
         signature: A signature, a chain, a group or a chord. The result of a group is a list in the same order.
         wait: If False, return the task's id at once, or a list of ids for a group. The children are then independent.
         timeout: How long to wait, such as "1h". The children keep running after it. By default there is no limit.
+        return_exceptions: If True, a child's exception takes the place of its result, as in `asyncio.gather`, and the
+            step succeeds. The child still becomes a dead letter. A timeout is still raised.
 
     Raises:
         CallError: If a child was cancelled, purged, ignored or lost, or has expired.
@@ -65,27 +75,44 @@ def call(
         StepError: If the name is repeated, an earlier run has sent other tasks under it, a child can never get its
             permit, or a transaction is open.
     """
-    return drive(_call(BLOCKING, name, signature, wait=wait, timeout=timeout))
+    return drive(_call(BLOCKING, name, signature, wait=wait, timeout=timeout, gathers=return_exceptions))
 
 
 async def acall(
-    name: str, signature: Signature, /, *, wait: bool = True, timeout: str | timedelta | float | None = None
+    name: str,
+    signature: Signature,
+    /,
+    *,
+    wait: bool = True,
+    timeout: str | timedelta | float | None = None,
+    return_exceptions: bool = False,
 ) -> Any:
     """The `async` form of `call`."""
-    return await _call(ASYNC, name, signature, wait=wait, timeout=timeout)
+    return await _call(ASYNC, name, signature, wait=wait, timeout=timeout, gathers=return_exceptions)
 
 
 async def _call(
-    mode: Mode, name: str, signature: Signature, *, wait: bool, timeout: str | timedelta | float | None
+    mode: Mode,
+    name: str,
+    signature: Signature,
+    *,
+    wait: bool,
+    timeout: str | timedelta | float | None,
+    gathers: bool,
 ) -> Any:
     steps, timeout_s = current_steps(name), None if timeout is None else seconds_of(name, timeout)
     if not isinstance(signature, Signature):
         raise _signature_error(name, f"it needs a signature, and got {type(signature).__name__}")
     if timeout is not None and not wait:
         raise misuse(name, "it has a timeout, but does not wait", "remove `timeout` or `wait=False`")
+    if gathers and not wait:
+        problem = "it returns exceptions, but does not wait"
+        raise misuse(name, problem, "remove `return_exceptions` or `wait=False`")
     if steps is not None:
-        return await _CallStep(steps, mode, name, signature, timeout_s, waits=wait).perform()
+        return await _CallStep(steps, mode, name, signature, timeout_s, waits=wait, gathers=gathers).perform()
     workflow = _workflow_of(name, signature, str(uuid4()))
+    if gathers:
+        return await mode.call(gather_here, workflow.signature, workflow.layout)
     if wait:
         return await mode.call(run_here, workflow.signature)
     await mode.call(send_many, [workflow.signature])
@@ -103,6 +130,14 @@ def _signature_error(name: str, problem: str) -> Exception:
     return misuse(name, problem, "pass task.s(…) or a chain, group or chord of those, without task_id")
 
 
+class _Outcome(NamedTuple):
+    """The values and errors of a call by their positions in its layout, and the states of its unsuccessful tasks."""
+
+    values: dict[int, Any]
+    errors: dict[int, BaseException]
+    unsuccessful: dict[str, str]
+
+
 class _CallStep:
     """One `call` in one run."""
 
@@ -115,9 +150,11 @@ class _CallStep:
         timeout_s: float | None,
         *,
         waits: bool,
+        gathers: bool,
     ) -> None:
         self._steps, self._mode, self._flow = steps, mode, steps.session.flow
         self._name, self._signature, self._timeout_s, self._waits = name, signature, timeout_s, waits
+        self._gathers = gathers
         self._digests = SignatureDigests(signature, cache(self._first_name_of))
         self._has_sent = self._has_read_reports = False
         message = steps.session.message
@@ -133,6 +170,8 @@ class _CallStep:
             await self._match(entry.call)
             if self._has_read_reports and steps.journal.is_writable:
                 await self._mode.request(partial(self._reports().delete, entry.call.children))
+            if entry.call.unsuccessful and entry.value is not None:
+                return decode_partial_result(steps.codec, entry.name, entry.value)
         return entry.value and steps.codec.decode(entry.value, entry.name)
 
     async def _work(self, entry: Entry) -> Entry:
@@ -149,19 +188,28 @@ class _CallStep:
                 entry = await self._send(entry, workflow, is_first=False)
         assert entry.call is not None and entry.value is not None
         layout = steps.codec.decode(entry.value, entry.name)
+        ends: dict[str, str] = {}
         if self._waits:
             read = partial(self._read_outcome, entry, entry.call, layout)
             outcome = None
             while outcome is None:
                 await self._wait(entry, replace(entry.call, failed_in=None, has_timed_out=False))
                 outcome = await steps.request(self._mode, read)
-            value, error = outcome
-            if error is not None:
-                raise error
+            if isinstance(outcome, BaseException):
+                raise outcome
+            values, errors, ends = outcome
+            if ends:
+                encoded = encode_partial_result(steps.codec, entry.name, layout, values, errors)
+            else:
+                encoded = steps.codec.encode(map_layout(layout, values.__getitem__), entry.name)
         else:
-            value = map_layout(layout, partial(wire.child_id, entry.call.children.key))
-        entry = replace(entry, call=replace(entry.call, member_work=(), arguments=()))
-        now, encoded = steps.now(), steps.codec.encode(value, entry.name)
+            ids = map_layout(layout, partial(wire.child_id, entry.call.children.key))
+            encoded = steps.codec.encode(ids, entry.name)
+        unsuccessful = dict(Counter(ends.values()))
+        entry = replace(
+            entry, call=replace(entry.call, member_work=(), arguments=(), unsuccessful=unsuccessful)
+        )
+        now = steps.now()
         return replace(entry, value=encoded, duration_s=max(now - entry.started_at, 0), finished_at=now)
 
     def _first_name_of(self, task: str) -> str:
@@ -400,16 +448,14 @@ class _CallStep:
                 )
             raise
 
-    def _read_outcome(
-        self, entry: Entry, stored: Call, layout: Layout
-    ) -> tuple[Any, BaseException | None] | None:
-        """Return the call's value or its error, or None if a child has been replayed since the wait ended."""
+    def _read_outcome(self, entry: Entry, stored: Call, layout: Layout) -> _Outcome | BaseException | None:
+        """Return the call's outcome or its error, or None if a child has been replayed since the wait ended."""
         ids, reports = stored.children.ids(), self._reports()
         ends = dict(zip(ids, self._flow.dependencies.read_recorded_states(ids), strict=True))
         unsuccessful = {
             task_id: state for task_id, state in ends.items() if state not in ("", states.SUCCESS)
         }
-        if unsuccessful:
+        if unsuccessful and not self._gathers:
             child, error = reports.read_failure(unsuccessful)
             failed = replace(
                 stored,
@@ -424,12 +470,35 @@ class _CallStep:
                     f'It comes from the task {child}, a child of the step "{self._name}". If that is a dead letter, '
                     "replay it together with this task."
                 )
-            return None, error
+            return error
         if not all(ends.values()):
             return None
-        wanted = [ids[position] for position in positions_in(layout)]
-        values, self._has_read_reports = iter(reports.read_values(wanted)), True
-        return map_layout(layout, lambda _: next(values)), None
+        positions = positions_in(layout)
+        succeeded = [position for position in positions if ids[position] not in unsuccessful]
+        values = dict(zip(succeeded, reports.read_values([ids[it] for it in succeeded]), strict=True))
+        errors = self._read_errors(stored, [it for it in positions if it not in values], unsuccessful)
+        self._has_read_reports = True
+        return _Outcome(values, errors, unsuccessful)
+
+    def _read_errors(
+        self, stored: Call, positions: list[int], unsuccessful: dict[str, str]
+    ) -> dict[int, BaseException]:
+        """Return the error for each of these tasks: its own, or that of a task which has kept it from being sent."""
+        if not positions:
+            return {}
+        ids = stored.children.ids()
+        reports = self._reports()
+        workflow = _workflow_of(self._name, self._signature, stored.children.key)
+        raised = reports.read_exceptions(
+            [it for it, state in unsuccessful.items() if state == states.FAILURE]
+        )
+        errors = {}
+        for position in positions:
+            causes = [ids[it] for it in (*workflow.predecessors(position), position) if it < len(ids)]
+            ends = {task_id: unsuccessful[task_id] for task_id in causes if task_id in unsuccessful}
+            reported = [raised[task_id] for task_id in ends if task_id in raised]
+            errors[position] = reported[-1] if reported else reports.read_failure(ends)[1]
+        return errors
 
     def _reports(self) -> ChildReports:
         return ChildReports(self._flow.context, self._steps.session.message.id, self._steps.journal.head.id)

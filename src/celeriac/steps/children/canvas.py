@@ -99,10 +99,12 @@ class Workflow:
         self._spans: dict[int, range] = {}
         #: The layout of each member, by its `id()`.
         self._layouts: dict[int, Layout] = {}
+        #: For each task, the positions of the tasks that must succeed before it is sent.
+        self._needs: list[tuple[range, ...]] = []
         #: The members of headers that are not sent again, with their values.
         self._succeeded_parts: list[tuple[_SucceededPart, object]] = []
         self._key, self._groups, self.has_chord = key, 0, False
-        self.signature, self.layout = self._copy(signature, {})
+        self.signature, self.layout = self._copy(signature, {}, ())
         self.children = wire.Children(key, len(self.tasks))
 
     def address_to(self, caller: wire.Caller) -> None:
@@ -112,6 +114,11 @@ class Workflow:
             TaskMessage(headers=task.options["headers"]).caller = caller._replace(
                 wants_value=position in wanted
             )
+
+    def predecessors(self, position: int) -> list[int]:
+        """Return the positions of the tasks whose failure keeps the task at a position from being sent."""
+        needs = self._needs[position] if position < len(self._needs) else ()
+        return [earlier for span in needs for earlier in span]
 
     def leave_out(self, succeeded: set[int], earlier_ids: list[str]) -> list[int]:
         """Remove the members of a group whose tasks are all at these positions, and return their positions.
@@ -184,7 +191,9 @@ class Workflow:
         self._succeeded_parts.append((part, stored["result"]))
         return part
 
-    def _copy(self, original: Any, outer_headers: dict[str, Any]) -> tuple[Any, Layout]:
+    def _copy(
+        self, original: Any, outer_headers: dict[str, Any], needs: tuple[range, ...]
+    ) -> tuple[Any, Layout]:
         if not isinstance(original, dict) or "task" not in original:
             raise ValueError(f"it needs signatures, and got {type(original).__name__}")
         part = maybe_signature(original, clone=True)
@@ -196,15 +205,16 @@ class Workflow:
         # Celery would let the headers of a workflow replace those of its tasks.
         headers = {**(part.options.pop("headers", None) or {}), **outer_headers}
         if isinstance(part, CHAIN):
-            return part, self._copy_steps(part, headers)
+            return part, self._copy_steps(part, headers, needs)
         if isinstance(part, group):
-            part.kwargs["tasks"], layout = self._copy_members(part, headers)
+            part.kwargs["tasks"], layout = self._copy_members(part, headers, needs)
             return part, layout
         if isinstance(part, CHORD):
             part.__class__, self.has_chord = _StableChord, True
-            part.kwargs["header"], _ = self._copy_members(part, headers)
+            first = len(self.tasks)
+            part.kwargs["header"], _ = self._copy_members(part, headers, needs)
             start = len(self.tasks)
-            part.kwargs["body"], layout = self._copy(part.body, headers)
+            part.kwargs["body"], layout = self._copy(part.body, headers, (*needs, range(first, start)))
             self._spans[id(part.body)] = range(start, len(self.tasks))
             return part, layout
         if type(part) is Signature:
@@ -213,22 +223,25 @@ class Workflow:
         part.id = wire.child_id(self._key, len(self.tasks))
         message.once = wire.CALL_ONCE + part.id
         self.tasks.append(part.set(headers=message.headers))
+        self._needs.append(needs)
         return part, len(self.tasks) - 1
 
-    def _copy_members(self, part: Any, headers: dict[str, Any]) -> tuple[list[Any], Layout]:
+    def _copy_members(
+        self, part: Any, headers: dict[str, Any], needs: tuple[range, ...]
+    ) -> tuple[list[Any], Layout]:
         self._groups += 1
         part.options["task_id"] = str(uuid5(UUID(self._key), f"group {self._groups}"))
         copies = []
         for original in reversed(list(part.tasks)):
             start = len(self.tasks)
-            member, layout = self._copy(original, headers)
+            member, layout = self._copy(original, headers, needs)
             self._spans[id(member)] = range(start, len(self.tasks))
             self._layouts[id(member)] = layout
             copies.append((member, layout))
         copies.reverse()
         return [member for member, _ in copies], [layout for _, layout in copies]
 
-    def _copy_steps(self, chain: Any, headers: dict[str, Any]) -> Layout:
+    def _copy_steps(self, chain: Any, headers: dict[str, Any], needs: tuple[range, ...]) -> Layout:
         steps: list[Any] = []
         for step in chain.tasks:
             # Celery would create this chord when it sends the chain.
@@ -236,6 +249,9 @@ class Workflow:
             steps.append(steps.pop() | step if follows_group else step)
         if not steps:
             raise ValueError("a chain has no tasks")
-        copies = [self._copy(steps[0], headers), *(self._copy(step, {}) for step in steps[1:])]
+        first = len(self.tasks)
+        copies = [self._copy(steps[0], headers, needs)]
+        for step in steps[1:]:
+            copies.append(self._copy(step, {}, (*needs, range(first, len(self.tasks)))))
         chain.kwargs["tasks"] = [step for step, _ in copies]
         return copies[-1][1]

@@ -13,6 +13,7 @@ from celery.canvas import group
 from celery.utils.serialization import get_pickleable_exception
 
 from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.steps.children.canvas import Layout, map_layout
 from celeriac.steps.children.reports import missing_result_error
 
 #: While `run_here` applies a task: the exceptions that its function has raised.
@@ -23,11 +24,44 @@ def run_here(part: Any, args: tuple[Any, ...] = ()) -> Any:
     """Run a part of a `Workflow`, and return its result. `args` holds the result of the part before it."""
     if not isinstance(part, CHAIN | CHORD | group):
         return _apply(part, args)
-    args = tuple(part.args) if part.immutable else (*args, *part.args)
-    if isinstance(part, CHAIN):
-        for step in part.tasks:
-            args = (run_here(step, args),)
-        return args[0]
+    if isinstance(part, group):
+        return _run_members(part, _arguments_of(part, args))
+    return run_here(*_run_up_to_last(part, args))
+
+
+def gather_here(part: Any, layout: Layout, args: tuple[Any, ...] = ()) -> Any:
+    """Like `run_here`, but return an exception in the place of each result that it has prevented."""
+    try:
+        if isinstance(layout, int):
+            return run_here(part, args)
+        if isinstance(part, group):
+            members = zip(part.tasks, layout, strict=True)
+            return [gather_here(member, inner, _arguments_of(part, args)) for member, inner in members]
+        last, args = _run_up_to_last(part, args)
+    except Exception as error:
+        return _fill(layout, error)
+    return gather_here(last, layout, args)
+
+
+def _fill(layout: Layout, error: Exception) -> Any:
+    return map_layout(layout, lambda _: error)
+
+
+def _arguments_of(part: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    return tuple(part.args) if part.immutable else (*args, *part.args)
+
+
+def _run_up_to_last(part: Any, args: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
+    """Run all but the last step of a chain, or the header of a chord. Return what is left, and its arguments."""
+    args = _arguments_of(part, args)
+    if isinstance(part, CHORD):
+        return part.body, (_run_members(part, args),)
+    for step in part.tasks[:-1]:
+        args = (run_here(step, args),)
+    return part.tasks[-1], args
+
+
+def _run_members(part: Any, args: tuple[Any, ...]) -> list[Any]:
     values, errors = [], []
     for member in part.tasks:
         try:
@@ -36,7 +70,7 @@ def run_here(part: Any, args: tuple[Any, ...] = ()) -> Any:
             errors.append(error)
     if errors:
         raise errors[0]
-    return run_here(part.body, (values,)) if isinstance(part, CHORD) else values
+    return values
 
 
 def _apply(signature: Any, args: tuple[Any, ...]) -> Any:

@@ -115,6 +115,15 @@ class ChildReports:
         except CallError as error:
             return first, error
 
+    def read_exceptions(self, task_ids: Sequence[str]) -> dict[str, BaseException]:
+        """Return the exceptions of those children that have reported one."""
+        found = zip(task_ids, self._load(task_ids, states.FAILURE), strict=True)
+        return {
+            task_id: _as_failure(task_id, rebuild_failure(self._decode(item, task_id)))
+            for task_id, (_, item) in found
+            if item is not None
+        }
+
     def delete(self, children: wire.Children) -> None:
         """Delete the reports of a call, and let its outcomes expire soon. After an error, they expire by themselves."""
         store, all_ids = self._context.store, children.ids()

@@ -83,6 +83,8 @@ class Call(msgspec.Struct, frozen=True):
         failed_in: The task's generation and retries when the call last raised a child's failure.
         failed_try: Identifies the try that has raised it. A run that follows a crash returns to the same try.
         has_timed_out: Whether the task has stopped waiting before the children had ended.
+        unsuccessful: Once it has returned exceptions, how many of its children have each state other than SUCCESS.
+            Its value then has the form of `steps.children.partial_results`.
     """
 
     children: wire.Children
@@ -100,6 +102,7 @@ class Call(msgspec.Struct, frozen=True):
     has_changed: bool = False
     failed_try: str = ""
     arguments: tuple[int, ...] = ()
+    unsuccessful: dict[str, int] = {}
 
 
 class Entry(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -19,10 +19,13 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         duration_s: How long it has run. For a loop, this is the sum over the task's runs.
         cursor: The cursor of a loop's last finished item, as text for display.
-        done, total: The number of a loop's finished items, and of all its items if that is known.
+        done, total: The number of a loop's finished items, and of all its items if that is known. `why`
+            also sets them for the tasks of an unfinished call.
         wake_at: When a sleep ends, or a `receive` times out.
         event: The event of a `receive`, followed by "=" and its key if it has one. Its kind is "sleep".
         children, child: The number of a call's tasks, and the one that it last waited for or that has failed.
+        awaited_key: The key from which the ids of those tasks derive, if the call waits for them.
+        unsuccessful: If the call has returned exceptions, how many of those tasks have each state other than SUCCESS.
         error: The class of the exception, if the step has failed and the task has gone on.
     """
 
@@ -39,6 +42,8 @@ class StepProgress(msgspec.Struct, frozen=True, kw_only=True):
     error: Public[str | None] = None
     children: int | None = None
     child: Public[str | None] = None
+    awaited_key: Public[str | None] = None
+    unsuccessful: dict[str, int] = {}
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,4 +136,6 @@ def _step_progress(entry: Entry) -> StepProgress:
         error=entry.shown if entry.is_failure else None,
         children=entry.call.children.size if entry.call else None,
         child=(entry.call.child or entry.call.children.current) if entry.call else None,
+        awaited_key=entry.call.children.key if entry.call and entry.call.is_awaited else None,
+        unsuccessful=entry.call.unsuccessful if entry.call else {},
     )

@@ -1,0 +1,216 @@
+"""Counts the tasks of a job with many items by their state.
+
+The counts are exact if the job has a list of its tasks: a `call` has one in its checkpoints, an unfinished chord in
+its manifest, and a group once it is saved. Otherwise they are those of the workflow's page, which reads the history.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from celery import states as celery_states
+from celery.result import ResultSet
+
+from celeriac.control.actions.steps import read_checkpoints
+from celeriac.control.listing.chords import find_unfinished_chord
+from celeriac.control.listing.workflows import Workflow, read_workflow
+from celeriac.control.runs import History
+from celeriac.flow import get_flow_control
+from celeriac.message import wire
+from celeriac.pending.states import state_word
+from celeriac.plan import Plan
+from celeriac.records import FINAL, RunFilter
+from celeriac.schedule.sending import has_result_backend
+from celeriac.steps import Progress, StepProgress
+from celeriac.units import format_count
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+#: The state of a task that has not ended, if the history does not say more.
+UNFINISHED = "unfinished"
+_ENDS = {
+    celery_states.SUCCESS: "succeeded",
+    celery_states.FAILURE: "failed",
+    celery_states.REVOKED: "revoked",
+}
+_SHORTEST_POLL_S = 0.001
+
+
+class JobProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """How far the tasks of a `call`, a group, a chord or a chain have come.
+
+    Attributes:
+        total: The number of tasks, which is the sum of the next three.
+        succeeded: Those that have succeeded.
+        failed: Those that have ended in any other way, including dead letters and cancelled tasks.
+        unfinished: Those that have not ended.
+        states: The number of tasks in each state. Without `[records]`, all that have not ended are "unfinished".
+        is_exact: False if the tasks were found in the history, which lags and can lack some that are still queued,
+            or if a loop sends them.
+    """
+
+    total: int
+    succeeded: int
+    failed: int
+    unfinished: int
+    states: dict[str, int]
+    is_exact: bool
+
+    @property
+    def summary(self) -> str:
+        """A text such as "150 of 1,000 tasks have ended (148 succeeded, 2 dead, 850 ready)"."""
+        total = format_count(self.total, "task" if self.is_exact else "known task", "has", "have")
+        counts = ", ".join(f"{count:,} {state}" for state, count in self.states.items())
+        return f"{self.succeeded + self.failed:,} of {total} ended ({counts})"
+
+
+def read_job_progress(plan: Plan, app: Celery, job_id: str) -> JobProgress | None:
+    """Return the progress of a task's calls, or of the group, chord or chain with this id, if it has any tasks.
+
+    Raises:
+        CeleriacError: If a store is unavailable.
+    """
+    if checkpoints := read_checkpoints(plan, [job_id]).get(job_id):
+        return count_children(plan, app, job_id, checkpoints)[0]
+    with closing(History(plan)) as history:
+        if counts := _count_recorded_children(history, job_id):
+            return _summarize(counts, is_exact=False)
+        if task_ids := _list_canvas_tasks(app, job_id):
+            return _summarize(_count_listed(history, _read_result_ends(app, task_ids)), is_exact=True)
+        workflow = read_workflow(plan, lambda: app, history, job_id) if history.is_recording_enabled else None
+        # Pending messages alone do not show how many tasks have ended.
+        if workflow is None or not workflow.count:
+            return None
+        return _summarize(_count_workflow(history, workflow), is_exact=False)
+
+
+def count_children(
+    plan: Plan, app: Celery, task_id: str, checkpoints: Progress
+) -> tuple[JobProgress | None, Progress]:
+    """Count the children that a task waits for, or has waited for.
+
+    Returns:
+        Their progress, or None if there are none, and the checkpoints with `done` and `total` in each open call.
+
+    Raises:
+        CeleriacError: If a store is unavailable.
+    """
+    counts = Counter[str]()
+    steps = []
+    with closing(History(plan)) as history:
+        for step in checkpoints.steps:
+            own = _count_call(app, history, step)
+            counts += own
+            if step.finished_at is None and own.total() > 1:
+                done = sum(own[state] for state in FINAL)
+                steps.append(msgspec.structs.replace(step, done=done, total=own.total()))
+            else:
+                steps.append(step)
+        # The checkpoints of a loop have only the calls of its current item.
+        is_exact = bool(counts) and not _has_call_in_loop(checkpoints)
+        if not is_exact:
+            counts = Counter(_count_recorded_children(history, task_id)) or counts
+    progress = _summarize(counts, is_exact=is_exact) if counts else None
+    return progress, msgspec.structs.replace(checkpoints, steps=tuple(steps))
+
+
+def _count_call(app: Celery, history: History, step: StepProgress) -> Counter[str]:
+    if step.awaited_key is None or not step.children:
+        return Counter()
+    if step.finished_at is not None:
+        counts = Counter({_ENDS[state]: count for state, count in step.unsuccessful.items()})
+        return counts + Counter(succeeded=step.children - counts.total())
+    task_ids = wire.Children(step.awaited_key, step.children).ids()
+    recorded = get_flow_control(app).dependencies.read_recorded_states(task_ids)
+    return _count_listed(history, dict(zip(task_ids, map(_ENDS.get, recorded), strict=True)))
+
+
+def _count_listed(history: History, ends: Mapping[str, str | None]) -> Counter[str]:
+    """Count tasks by their ends. The history adds which failures are dead letters, and where the other tasks are."""
+    recorded: Mapping[str, str] = {}
+    if history.is_recording_enabled:
+        recorded = history.recorded_states([task_id for task_id, end in ends.items() if end != "succeeded"])
+    counts = Counter[str]()
+    for task_id, end in ends.items():
+        seen = recorded.get(task_id, UNFINISHED)
+        if end == "failed" and seen == "dead":
+            counts[seen] += 1
+        else:
+            counts[end or seen] += 1
+    return counts
+
+
+def _has_call_in_loop(checkpoints: Progress) -> bool:
+    loops = tuple(step.name for step in checkpoints.steps if step.kind == "each" and step.finished_at is None)
+    return any(step.awaited_key and step.name.startswith(loops) for step in checkpoints.steps)
+
+
+def _count_recorded_children(history: History, task_id: str) -> dict[str, int]:
+    run = history.get(task_id)
+    if run is None:
+        return {}
+    return history.count_states(RunFilter(root_id=run.run.description.root_id or task_id, caller=task_id))
+
+
+def _list_canvas_tasks(app: Celery, job_id: str) -> list[str]:
+    """Return the ids of the tasks of a saved group or an unfinished chord."""
+    if not has_result_backend(app):
+        return []
+    if (group := app.GroupResult.restore(job_id, app=app)) is not None:
+        return list(_ids_in_result(group))
+    chord = find_unfinished_chord(app, job_id)
+    if chord is None or not chord.parts:
+        return []
+    return [*(task_id for part in chord.parts for task_id in part), *filter(None, [chord.body.id])]
+
+
+def _ids_in_result(result: Any) -> Iterator[str]:
+    if isinstance(result, ResultSet):
+        for member in result.results or ():
+            yield from _ids_in_result(member)
+    else:
+        yield result.id
+
+
+def _read_result_ends(app: Celery, task_ids: Sequence[str]) -> dict[str, str | None]:
+    backend: Any = app.backend
+    if hasattr(backend, "get_many"):
+        metas = dict(backend.get_many(task_ids, interval=_SHORTEST_POLL_S, max_iterations=1))
+    else:
+        metas = {task_id: backend.get_task_meta(task_id) for task_id in task_ids}
+    return {
+        task_id: _ENDS.get(metas[task_id]["status"]) if task_id in metas else None for task_id in task_ids
+    }
+
+
+def _count_workflow(history: History, workflow: Workflow) -> Counter[str]:
+    counts = Counter[str]()
+    for node in workflow.nodes:
+        if workflow.is_cut and node.group_id:  # The graph has only some of its members.
+            recorded = history.count_states(RunFilter(group_id=node.group_id, task=node.task))
+            counts.update(recorded or node.states)
+        elif node.task_id != workflow.sender_id:
+            counts.update(node.states)
+    return counts
+
+
+def _summarize(counts: Mapping[str, int], *, is_exact: bool) -> JobProgress:
+    total = sum(counts.values())
+    succeeded = counts.get("succeeded", 0)
+    ended = sum(counts.get(state, 0) for state in FINAL)
+    words = Counter[str]()
+    for state in sorted(counts, key=lambda state: (state != "succeeded", state not in FINAL, state)):
+        words[state_word(state)] += counts[state]
+    return JobProgress(
+        total=total,
+        succeeded=succeeded,
+        failed=ended - succeeded,
+        unfinished=total - ended,
+        states=dict(words),
+        is_exact=is_exact,
+    )

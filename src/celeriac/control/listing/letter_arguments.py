@@ -1,0 +1,57 @@
+"""Dead letters as `Operator` returns them, with the arguments of their calls."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from kombu.utils import json as kombu_json
+from msgspec.structs import asdict
+
+from celeriac.compat.python import cached_property
+from celeriac.deadletters.call import UnreadableTaskCall, load_letter_call
+from celeriac.records import Letter
+from celeriac.tasks.pickled import has_pickled_arguments
+
+if TYPE_CHECKING:
+    from celery import Celery
+
+
+class DeadLetter(Letter, frozen=True, kw_only=True, dict=True):
+    """A `Letter` with the `args` and `kwargs` of its call.
+
+    They are decrypted, and loaded from the payload store, when they are first read. That raises `PayloadError` if the
+    store cannot provide them. Both are None if the message cannot be decoded, or if its arguments are pickled.
+    """
+
+    @staticmethod
+    def of(letter: Letter, app: Celery) -> DeadLetter:
+        """Return a letter whose arguments an app decodes."""
+        result = DeadLetter(**asdict(letter))
+        # The app is no field, so that the letter can still be serialized.
+        result.__dict__["_app"] = app
+        return result
+
+    @property
+    def args(self) -> list[Any] | None:
+        """The positional arguments."""
+        return self._arguments[0]
+
+    @property
+    def kwargs(self) -> dict[str, Any] | None:
+        """The keyword arguments."""
+        return self._arguments[1]
+
+    @cached_property
+    def _arguments(self) -> tuple[list[Any] | None, dict[str, Any] | None]:
+        app = self.__dict__.get("_app")
+        if app is None:  # This is a copy.
+            return None, None
+        try:
+            call = load_letter_call(self, app)
+        except UnreadableTaskCall:
+            return None, None
+        if has_pickled_arguments(call.args, call.kwargs, is_batch=True):
+            return None, None
+        # A decoded call has dates and similar types in their JSON form.
+        args, kwargs = kombu_json.loads(kombu_json.dumps([call.args, call.kwargs]))
+        return args, kwargs
