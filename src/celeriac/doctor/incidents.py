@@ -45,7 +45,6 @@ _LOST_CAPACITY = (
     "crashes",
     "failures",
     "surge",
-    "slots",
 )
 _DELAYS = (
     "tasks-paused",
@@ -69,17 +68,6 @@ _CAUSES: dict[str, tuple[str, ...]] = {
     "wait": _DELAYS,
     "expiries": ("worker-clock-skew", *_DELAYS, "wait"),
     "drop": (*_NO_BEAT, *_DELAYS, "expiries", "schedule-skipped", "task-unknown", "faster"),
-    "slots": (
-        *_OUTAGES,
-        *_HANGS,
-        "worker-hung",
-        "queue-stalled",
-        "throttled",
-        "unfinished",
-        "crashes",
-        "slower",
-        "surge",
-    ),
     "throttled": ("surge",),
     "queue-stalled": (*_OUTAGES, "capacity"),
     "capacity": (*_NO_WORKERS, "worker-hung"),

@@ -77,6 +77,7 @@ def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", st
             SimpleNamespace(name=it, running=running, unacked=0, queues=("default",)) for it in live
         ],
         registered=SimpleNamespace(result=lambda: {it: {"bill": rate_limit} for it in live}),
+        workers=SimpleNamespace(result=lambda: SimpleNamespace(vitals={})),
         declared=SimpleNamespace(result=list),
         waiting_tasks=SimpleNamespace(result=list),
     )
@@ -89,7 +90,7 @@ def diagnose(incident, seed=0, live=(), running=2, tasks=None, rate_limit="", st
     [
         ({"workers": 1}, "has lost 2 of its 3 workers"),
         ({"workers": 1, "host": "b"}, "has lost 2 of its 3 workers"),
-        ({"slots": 1}, "has fewer working slots"),
+        ({"slots": 1}, "waits longer to start"),
         ({"bill": 4.0}, "bill is being sent more often"),
         ({"run_s": 4.8}, "times slower"),
         ({"run_s": 4.8, "host": "b"}, "times slower since release b"),
@@ -115,7 +116,7 @@ def test_connected_workers_that_take_nothing_need_a_restart():
     assert [each.message.endswith("1 other task waits longer too") for each in found.symptoms] == [True]
 
 
-@pytest.mark.parametrize(("limit", "signal"), [("24/m", "throttled"), ("10/s", "slots"), ("0", "slots")])
+@pytest.mark.parametrize(("limit", "signal"), [("24/m", "throttled"), ("10/s", "wait"), ("0", "wait")])
 def test_rate_limit_is_the_cause_only_if_the_task_runs_at_that_rate(limit, signal):
     (found,) = diagnose({"slots": 1}, live=["web-0@a", "web-1@a", "web-2@a"], rate_limit=limit)
     assert (found.cause.signal, found.needs_attention) == (signal, True)

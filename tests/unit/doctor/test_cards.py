@@ -25,7 +25,9 @@ from celeriac.doctor.explaining.change_wording import describe_change
 from celeriac.doctor.incidents import join_findings
 from celeriac.doctor.notifying.delivery import describe_incident
 from celeriac.doctor.notifying.tracking import _describe_incident
+from celeriac.doctor.readings.backlogs import Blocker
 from celeriac.doctor.rules import RULES
+from celeriac.observe.vitals import LongRun
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, Pool
 from celeriac.records.activity import Activity
@@ -61,7 +63,7 @@ EXPLANATIONS = [
             *unfinished_calls.BLOCKED.values(),
         )
     ),
-    *({"occupant": (task, 3), "is_hanging": it} for task in (TASK, OTHER) for it in (True, False)),
+    {"blocker": Blocker("web-1@a", LongRun(OTHER, "id", 100), 90)},
     {"sender": OTHER},
     {"sender": TASK, "is_loop": True},
     {"schedule": "nightly"},

@@ -25,7 +25,7 @@ from celeriac.doctor.readings.workers import WorkerReadings
 from celeriac.errors import BrokerError
 from celeriac.flow.interventions.overrides import Pause
 from celeriac.history.runs import redacted_arguments
-from celeriac.observe.vitals import Vitals
+from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
 from celeriac.pending import PendingTask
 from celeriac.plan import Pool, Queue, Records
@@ -207,19 +207,16 @@ def standstill(system, monkeypatch, *runs):
     return incident
 
 
-def test_long_task_that_holds_the_slots_is_named(system, monkeypatch):
-    runs = *running("export", 100, 99, 5), *running("tidy", 101), *running("video", 97, 98, 99, queue="bulk")
-    incident = standstill(system, monkeypatch, *runs)
-    assert incident.cause.message.endswith("export has held 2 slots for over 30s")
-    assert incident.cause.fix.startswith("give export its own pool")
+@pytest.mark.parametrize(("slots", "is_named"), [(2, True), (3, False)])
+def test_long_task_is_named_if_every_slot_is_held(system, monkeypatch, slots, is_named):
+    report_vitals(monkeypatch, slots=slots, running=(LongRun("export", "a", 100), LongRun("tidy", "b", 40)))
+    live = [SimpleNamespace(name="web-1@host", queues=("default",), running=2)]
+    monkeypatch.setattr(SystemSnapshot, "live_consumers", lambda _: live)
+    monkeypatch.setattr("celeriac.doctor.readings.servers.registered_tasks_by_worker", lambda *_: {})
+    incident = standstill(system, monkeypatch)
+    assert ("the longest by export on web-1@host" in incident.cause.message) == is_named
     assert incident.needs_attention
     assert "terminate" not in [each.action for each in incident.cause.remedies]
-
-
-def test_call_that_hangs_can_be_stopped(system, monkeypatch):
-    incident = standstill(system, monkeypatch, *running("bill", 100, 99))
-    assert "what this task is waiting for" in incident.cause.fix
-    assert [each.action for each in incident.cause.remedies] == ["terminate"]
 
 
 @pytest.mark.parametrize("others", [[], ["web-2@host"]])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import islice
@@ -26,9 +26,10 @@ from celeriac.doctor.detection.detector import Change, detect_changes, find_fail
 from celeriac.doctor.explaining.error_kinds import classify_error, most_common_error
 from celeriac.doctor.explaining.unfinished_calls import BLOCKED, Fate, find_fate
 from celeriac.doctor.finding import RuleDisabled
+from celeriac.doctor.readings.backlogs import Blocker
 from celeriac.plan import Plan
 from celeriac.records import RunEvent, RunFilter, RunRecord
-from celeriac.records.activity import FINE, Activity, ActivityRow, ActivityStore
+from celeriac.records.activity import FINE, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import PERIODS, StatsPeriod, StatsStore
@@ -40,7 +41,6 @@ _MAX_LOOKUPS, _SAMPLE_SIZE, _MAX_LINEAGES = 5, 200, 10
 _ENOUGH_CALLS = 20
 #: The uncertainty of an onset.
 _SETTLING_S = 30
-LONG_RUN_S = 30
 #: From this share of failed attempts, retries are trouble.
 HARMFUL_RETRIES = 0.25
 #: How long a rolling deploy may take to reach the last sender.
@@ -61,9 +61,7 @@ class ExplainedChange(NamedTuple):
         trait: What the affected calls have in common.
         example: The id of an affected call.
         same_key_as: The id of a call whose key sets the affected calls apart.
-        occupant: The task with the most calls that have run on its queues for `LONG_RUN_S`, and their number.
-        occupied_workers, occupying_ids: The workers that started those calls, and their ids, the oldest first.
-        is_hanging: Whether the calls of the occupant usually end within a tenth of that time.
+        blocker: The oldest running call on its queues, if long calls hold every slot.
         failures_by_worker: The failed attempts since it began, within the last five minutes.
         spared_workers: The live workers of its queues that have had none of those failures.
         rate_limit: Celery's `rate_limit` on its workers, if the task is running at that rate.
@@ -83,8 +81,7 @@ class ExplainedChange(NamedTuple):
     trait: Trait | None = None
     example: str | None = None
     same_key_as: str = ""
-    occupant: tuple[str, int] | None = None
-    is_hanging: bool = False
+    blocker: Blocker | None = None
     rate_limit: str = ""
     failures_by_worker: tuple[tuple[str, int], ...] = ()
     spared_workers: tuple[str, ...] = ()
@@ -93,8 +90,6 @@ class ExplainedChange(NamedTuple):
     fate: Fate | None = None
     is_total: bool = False
     schedule: str = ""
-    occupied_workers: frozenset[str | None] = frozenset()
-    occupying_ids: tuple[str, ...] = ()
     has_daily_lull: bool = False
 
 
@@ -125,7 +120,7 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
         for change in sorted(changes, key=lambda each: each.is_lead):
             explained = _with_lulls(plan, _with_activity(change, rows, now))
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
-                explained = _with_long_runs(runs, _with_runs(runs, explained), rows)
+                explained = _with_runs(runs, explained)
             found.append(explained)
     return found
 
@@ -193,44 +188,9 @@ def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
     )
 
 
-def _with_long_runs(
-    runs: RunStore, explained: ExplainedChange, rows: Sequence[ActivityRow]
-) -> ExplainedChange:
-    """Add the running calls that hold the slots."""
-    change = explained.change
-    if change.signal not in ("wait", "slots", "drop"):
-        return explained
-    long_runs = RunFilter(states=("running",), ran_s=LONG_RUN_S, seen_after=change.since - _DEPLOY_S)
-    running = runs.find(long_runs, _SAMPLE_SIZE)
-    calls: defaultdict[str, list[RunRecord]] = defaultdict(list)
-    for record in sorted(running, key=lambda each: each.outcome.started_at or 0):
-        call = record.run.description
-        if call.task and call.queue in change.queues and record.outcome.started_at:
-            calls[call.task].append(record)
-    if not calls:
-        return explained
-    hanging = {task for task in calls if _is_usually_short(_activity_of(task, rows))}
-    task = max(calls, key=lambda it: (len(calls[it]), it in hanging))
-    occupying = calls[task]
-    return explained._replace(
-        occupant=(task, len(occupying)),
-        occupied_workers=frozenset(each.outcome.worker for each in occupying),
-        occupying_ids=tuple(each.run.task_id for each in occupying),
-        is_hanging=task in hanging,
-    )
-
-
-def _activity_of(task: str, rows: Sequence[ActivityRow]) -> Activity:
-    return Activity.total(row.activity for row in rows if row.task == task and not row.worker)
-
-
-def _is_usually_short(activity: Activity) -> bool:
-    return activity.timed >= MIN_CALLS and activity.run_s / activity.timed < LONG_RUN_S / 10
-
-
 def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     change = explained.change
-    if change.signal in ("wait", "slots", "capacity"):
+    if change.signal in ("wait", "capacity"):
         return explained
     earlier = runs.find(RunFilter(task=change.task, seen_before=change.since - FINE.interval_s), _SAMPLE_SIZE)
     recent = runs.find(RunFilter(task=change.task, seen_after=change.since), _SAMPLE_SIZE)

@@ -75,8 +75,8 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         since: When it began, in epoch seconds.
-        before, after: A share of the attempts, a time in seconds, calls per second, workers or busy slots. `before`
-            is None if the task has been like this for as long as it was recorded.
+        before, after: A share of the attempts, a time in seconds, calls per second or workers. `before` is None if
+            the task has been like this for as long as it was recorded.
         recent: The activity since it began.
         affected: An estimate of the number of calls that it has affected.
         queues: The queues on which it occurs.
@@ -604,7 +604,7 @@ def _has_new_workers(change: Change, workers: Mapping[str, list[ActivityRow]]) -
 def _explain_backlog(
     wait: Change, rows: Sequence[ActivityRow], timeline: Mapping[int, int], now: float
 ) -> Iterator[Change]:
-    """Yield the loss of workers or slots, and the largest rise in load that came with longer waits."""
+    """Yield the loss of workers, and the largest rise in load that came with longer waits."""
     pairs = [row for row in rows if row.task and row.worker]
     serving = {row.worker for row in pairs if row.queue in wait.queues}
     queues = {*wait.queues, *(row.queue for row in pairs if row.worker in serving)}
@@ -617,13 +617,10 @@ def _explain_backlog(
     task_rows = [row for row in rows if not row.worker and row.queue in queues]
     workers = group_by(worker_rows, attrgetter("worker"))
     tasks = group_by(task_rows, attrgetter("task"))
-    rows_in_task_order = [row for own in tasks.values() for row in own]
 
     baseline = [at for at in period if at < onset]
     if lost := _lost_capacity(wait, workers, baseline, now):
         yield lost
-    elif slots := _lost_slots(wait, rows_in_task_order, period):
-        yield slots
 
     # Later calls are still in the queue, so their sends are not known yet.
     known_until = max((row.at for row in tasks.get(wait.task, ()) if row.activity.sent), default=0)
@@ -636,7 +633,7 @@ def _explain_backlog(
         return rise.recent.run_s * (1 - (rise.before or 0) / rise.after)
 
     largest = max(rises, key=added_run_s)
-    all_run_s = sum(row.activity.run_s for row in rows_in_task_order if row.at >= onset)
+    all_run_s = sum(row.activity.run_s for row in task_rows if row.at >= onset)
     if added_run_s(largest) >= 0.2 * all_run_s:
         yield largest
 
@@ -665,20 +662,6 @@ def _lost_capacity(
         after=remaining,
         silent_workers=tuple(sorted(name for _, name in lost)),
     )
-
-
-def _lost_slots(wait: Change, rows: Sequence[ActivityRow], timeline: Mapping[int, int]) -> Change | None:
-    """Compare the work that ends per second. A backlog keeps every slot busy, so less work means fewer slots."""
-    totals, nothing = _totals_by_time(rows), Activity()
-    busy = {at: totals.get(at, nothing).run_s / length_s for at, length_s in timeline.items()}
-    earlier = [slots for at, slots in busy.items() if at < wait.since - _BACKLOG_LAG_S]
-    recent = [slots for at, slots in busy.items() if at >= wait.since]
-    if min(len(earlier), len(recent)) < 3:
-        return None
-    before, after = statistics.median(earlier), statistics.mean(recent)
-    if after > min(0.8 * before, before - 0.3):
-        return None
-    return replace(wait, signal="slots", before=before, after=after)
 
 
 def _load_rises(

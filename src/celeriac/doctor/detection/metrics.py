@@ -21,7 +21,6 @@ SignalName = Literal[
     "surge",
     "drop",
     "capacity",
-    "slots",
     "throttled",
     "unfinished",
 ]

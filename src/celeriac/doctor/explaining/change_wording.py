@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from celeriac.control.fleet.worker_queries import pool_of_worker
-from celeriac.doctor.detection.changes import HARMFUL_RETRIES, LONG_RUN_S, ExplainedChange
+from celeriac.doctor.detection.changes import HARMFUL_RETRIES, ExplainedChange
 from celeriac.doctor.detection.detector import Change
 from celeriac.doctor.explaining.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
 from celeriac.doctor.explaining.unfinished_calls import Fate
@@ -49,7 +49,7 @@ _IMPACTS = {
     "faster": "Calls may be ending without doing their work.",
     "surge": "The extra calls use slots and services that other tasks need.",
     "drop": "Little or none of the task's work is being done.",
-    **dict.fromkeys(("wait", "capacity", "slots", "throttled"), "Calls are starting later than usual."),
+    **dict.fromkeys(("wait", "capacity", "throttled"), "Calls are starting later than usual."),
 }
 #: What the detector counts for each signal.
 _UNITS = {
@@ -60,7 +60,7 @@ _UNITS = {
     "surge": "extra call",
     "drop": "missing call",
     **dict.fromkeys(("slower", "faster"), "attempt"),
-    **dict.fromkeys(("wait", "capacity", "slots"), "late call"),
+    **dict.fromkeys(("wait", "capacity"), "late call"),
 }
 _KEY_FIX = "a key and a concurrency limit keep them from taking every slot"
 _HOST_FIX = "check the connections, settings and load of that host"
@@ -97,32 +97,16 @@ def _account_of_workers(change: Change, elapsed: str, idle: Sequence[str]) -> _A
     )
 
 
-def _account_of_slots(explained: ExplainedChange, elapsed: str) -> _Account:
-    change = explained.change
-    account = _Account(
-        "has fewer working slots",
-        f"for {elapsed}, an average of {change.after:.1f} slots have been busy despite a backlog, "
-        f"although the earlier load kept {change.before:.1f} busy",
-        "restore the pool's concurrency if it was lowered; otherwise look for time lost between tasks, "
-        "such as process restarts or a slow broker or result backend",
-    )
-    return _with_occupant(account, explained)
-
-
-def _with_occupant(account: _Account, explained: ExplainedChange) -> _Account:
-    if explained.occupant is None:
+def _with_blocker(account: _Account, explained: ExplainedChange) -> _Account:
+    if explained.blocker is None:
         return account
-    task, calls = explained.occupant
-    name = "this task" if task == explained.change.task and explained.change.signal != "slots" else task
-    message = f"{account.message}; task {task} has held {format_count(calls, 'slot')} for over {LONG_RUN_S}s"
-    if explained.is_hanging:
-        return account._replace(
-            message=f"{message}, far longer than it usually runs",
-            fix=f"see in the stack of a running call what {name} is waiting for, and give that a timeout",
-            suggests_slots=False,
-        )
+    worker, run, _ = explained.blocker
     return account._replace(
-        message=message, fix=f"give {name} its own pool or a concurrency limit; otherwise {account.fix}"
+        message=f"{account.message}; every slot is held, the longest by {run.task} on {worker}, "
+        f"for {format_elapsed_seconds(run.running_s)}",
+        fix=f"if {run.task} normally runs this long, give it its own pool or a concurrency limit; "
+        f"otherwise see what it is waiting for: celeriac why {shell_quote(run.task_id)}",
+        suggests_slots=False,
     )
 
 
@@ -224,8 +208,6 @@ def describe_change(
         waiting = [each for each in waiting if (each.state, each.queue, each.reason) == place]
     if change.signal == "capacity":
         account = _account_of_workers(change, elapsed, idle)
-    elif change.signal == "slots":
-        account = _account_of_slots(explained, elapsed)
     elif explained.rate_limit:
         account = _account_of_rate_limit(explained)
     else:
@@ -235,7 +217,7 @@ def describe_change(
             account = _with_waiting_calls(account, explained, waiting)
     signal = "throttled" if explained.rate_limit else change.signal
     details = _details_of(explained, now, waiting)
-    remedies = _remedies_of(explained, idle)
+    remedies = tuple(Remedy("recycle-worker", worker) for worker in idle[:1])
     if account.suggests_slots:
         remedies += tuple(Remedy("add-slots", queue) for queue in change.queues)
     finding = Finding(
@@ -254,7 +236,7 @@ def describe_change(
         signal=signal,
         change=replace(details, phrase=account.title),
     )
-    if signal in ("capacity", "slots"):
+    if signal == "capacity":
         queues = format_short_name_list(change.queues)
         subject = Subject("queue", change.queues[0])
         return replace(
@@ -284,17 +266,9 @@ def describe_change(
     return _with_place(finding, explained)
 
 
-def _remedies_of(explained: ExplainedChange, idle: Sequence[str]) -> tuple[Remedy, ...]:
-    if idle:
-        return (Remedy("recycle-worker", idle[0]),)
-    if explained.is_hanging and not explained.rate_limit:
-        return tuple(Remedy("terminate", task_id) for task_id in explained.occupying_ids[:1])
-    return ()
-
-
 def _query_of(explained: ExplainedChange, waiting: Sequence[PendingTask]) -> CallQuery:
     change = explained.change
-    if change.signal in ("capacity", "slots"):
+    if change.signal == "capacity":
         return CallQuery(queue=change.queues[0], state="ready")
     if waiting:
         return CallQuery(task=change.task, state=waiting[0].state)
@@ -391,7 +365,7 @@ def _account_of(explained: ExplainedChange) -> _Account:
     if change.signal in ("surge", "drop"):
         return _account_of_volume(explained)
     if change.signal == "wait":
-        return _with_occupant(_account_of_time(change), explained)
+        return _with_blocker(_account_of_time(change), explained)
     if change.signal == "expiries":
         return _account_of_expiries(explained)
     return (
@@ -431,10 +405,10 @@ def _with_waiting_calls(drop: _Account, explained: ExplainedChange, calls: Seque
             f'has moved to queue "{call.queue}"', message, "correct its route, or consume that queue"
         )
     fix = "see what its workers are running instead, such as tasks of a higher priority or of another queue"
-    if explained.is_total and not explained.occupant:
+    if explained.is_total:
         message += ", and no other task is starting"
-        fix = "the cause is unknown, so read the logs of its workers, and then restart them"
-    return _with_occupant(_Account("is not getting a slot", message, fix), explained)
+        fix = "see what its workers are running; if they are idle, read their logs, and then restart them"
+    return _with_blocker(_Account("is not getting a slot", message, fix), explained)
 
 
 def _compared(change: Change, value: str) -> str:

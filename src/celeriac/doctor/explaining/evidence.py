@@ -46,7 +46,7 @@ _MIN_REPLAYED_CALLS = 5
 _WARM_UP_S = 45
 _RECENT_S = 600
 #: These say that tasks are not running, but not why.
-_BACKLOGS = frozenset({"wait", "drop", "slots", "expiries", "queue-late", "queue-stalled", "queue-flooded"})
+_BACKLOGS = frozenset({"wait", "drop", "expiries", "queue-late", "queue-stalled", "queue-flooded"})
 #: The events with which a worker stops finishing tasks, each with a title for the incident.
 _BLOCKING_EVENTS = {
     "results.waiting": "Workers cannot store results",
@@ -266,9 +266,7 @@ class _Inquiry:
 
     def _stacks(self) -> Iterator[_Clue]:
         slow = {each.task for each in self._findings if each.signal == "slower"}
-        if self._kind in ("task-stuck", "slots") or not (
-            slow or (self._has_backlog and self._kind in _BACKLOGS)
-        ):
+        if self._kind == "task-stuck" or not (slow or (self._has_backlog and self._kind in _BACKLOGS)):
             return
         workers = list(self._vitals())
         if not workers:
@@ -377,16 +375,6 @@ class _Inquiry:
         if slots < planned:
             text += f", and the plan specifies {planned}"
             fix = "restore the missing workers or slots, and find the command or setting that removed them"
-        elif (
-            self._kind == "slots"
-            and not any(each.running for each in self._vitals().values())
-            and slots >= 1.5 * (self._cause.change.now or 0)
-        ):
-            text += ", so the time is lost between tasks"
-            fix = (
-                "look for pool processes that restart often (max_tasks_per_child, max_memory_per_child), "
-                "slow signal handlers, or a slow network to the broker or the result backend"
-            )
         yield _Clue(text, fix)
 
     def _load(self) -> Iterator[_Clue]:

@@ -13,6 +13,7 @@ from celeriac.doctor.detection.changes import ExplainedChange
 from celeriac.doctor.detection.detector import Change
 from celeriac.doctor.explaining.change_wording import RUNAWAY_PER_S, describe_change
 from celeriac.doctor.finding import PATIENCE_S, Finding, RuleDisabled, rule
+from celeriac.doctor.readings.backlogs import Blocker, find_blocker
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, policy_for
@@ -22,10 +23,11 @@ _INTERRUPTED_S = 60.0
 #: A backlog of this age confirms a small rise in the waits, which are known only once the calls have run.
 _CONFIRMING_AGE_S = 30.0
 _MIN_WAITING_CALLS = 5
+_LONG_RUN_S = 30.0
 #: A comparison is trouble only after this much steady traffic. A stop that leaves no call waiting needs the longer.
 _STEADY_S, _LONG_STEADY_S = 120.0, 1800.0
 _COMPARED = ("slower", "faster", "capacity")
-_INTERRUPTIONS = ("drop", "wait", "capacity", "slots")
+_INTERRUPTIONS = ("drop", "wait", "capacity")
 
 
 @rule(code="DOC-601", name="task-changed", level="trouble", reads=("changes",), needs_plan=False)
@@ -35,7 +37,7 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     Its failures, crashes, expiries, run time, wait time or number of calls have changed for at least 30 s.
 
     The finding names a worker, a release or the arguments of failing calls only if the other calls do not have the
-    change. Longer waits are traced to fewer workers or slots, more calls or slower calls. A task that exceeds
+    change. Longer waits are traced to fewer workers, more calls or slower calls. A task that exceeds
     `[alerts].failures` is reported even if it always has. This needs `[records]`. See
     [what the detector reports](../how-to/doctor.md#changes).
     """
@@ -75,7 +77,7 @@ def _require_recorder(plan: Plan, changes: Sequence[ExplainedChange], queues: Se
 def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
     """Yield the changes, with the evidence that only the workers and the broker have."""
     throttled = set()
-    for recorded in _without_dead_occupants(snapshot):
+    for recorded in snapshot.changes.result():
         explained, change = recorded, recorded.change
         with suppress(ReadingUnavailable):
             if change.signal in ("wait", "drop") and change.task not in throttled:
@@ -88,20 +90,20 @@ def _with_live_evidence(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
             explained = explained._replace(
                 schedule=next((it.name for it in schedules if it.task == change.task), "")
             )
+        with suppress(ReadingUnavailable):
+            if change.signal in ("wait", "drop"):
+                explained = explained._replace(blocker=_find_long_blocker(snapshot, change))
         if explained.rate_limit and not change.is_lead:
             throttled.add(change.task)
         yield explained
 
 
-def _without_dead_occupants(snapshot: SystemSnapshot) -> Iterator[ExplainedChange]:
-    """Yield the changes. The calls of a killed worker stay recorded as running, but they hold no slot."""
-    changes = snapshot.changes.result()
-    gone: set[str] = set()
-    for each in changes:
-        gone |= set(each.change.silent_workers) - _connected_workers(snapshot, each.change).keys()
-    for each in changes:
-        is_dead = each.occupied_workers and each.occupied_workers <= gone
-        yield each._replace(occupant=None, is_hanging=False) if is_dead else each
+def _find_long_blocker(snapshot: SystemSnapshot, change: Change) -> Blocker | None:
+    for queue in change.queues:
+        blocker = find_blocker(queue, snapshot.live_consumers(), snapshot.workers.result().vitals)
+        if blocker is not None and blocker.run.running_s >= _LONG_RUN_S:
+            return blocker
+    return None
 
 
 def _workers_of(snapshot: SystemSnapshot, change: Change) -> set[str]:
@@ -211,8 +213,6 @@ def _is_interrupted(
         # Without starts, no wait is recorded, and only the backlog shows that calls are still sent.
         if not any(call.state == "ready" for call in waiting):
             return False
-    if change.signal == "slots" and _is_confirmed(change, queues):
-        return True
     wait_s = now - change.since if change.signal == "drop" else change.after
     backlogs = [queue for queue in queues if queue.ready and queue.max_wait_s is None]
     ages_s = [wait_s if queue.oldest_age_s is None else queue.oldest_age_s for queue in backlogs]
