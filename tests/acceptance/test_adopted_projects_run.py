@@ -188,6 +188,7 @@ def test_adopted_project_runs_with_the_printed_commands(shape: str, broker: str,
     workers = len([name for name in processes if name.startswith("default")])
     if count_consumers(status) != workers:
         eventually(lambda: count_consumers(json.loads(typed("celeriac status --json"))) == workers, every=1.0)
+    typed("celeriac doctor")
     up.signal(signal.SIGINT)
     assert up.wait() == 0
 

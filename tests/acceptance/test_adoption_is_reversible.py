@@ -1,4 +1,7 @@
-"""One workload has the same routing, order and results on stock Celery, after adopting, and after going back."""
+"""One workload has the same routing, order and results on stock Celery, after adopting, and after going back.
+
+At each step of the guide, `doctor` finds no problem.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from pathlib import Path
 import pytest
 from redis import Redis
 
+from support.diagnosis import assert_no_problem
 from support.project import Project, Running
 from support.waiting import eventually
 
@@ -19,6 +23,7 @@ from celery import Celery
 
 app = Celery("shop")
 app.conf.task_routes = {{"shop.mail": {{"queue": "mail"}}}}
+app.conf.beat_schedule = {{"yearly": {{"task": "shop.mail", "args": ["yearly"], "schedule": 365 * 86400}}}}
 app.conf.update({settings})
 
 
@@ -62,6 +67,7 @@ SETTINGS = {
     },
     "rabbitmq": {"task_queue_max_priority": 9},
 }
+BROKER_OPTIONS = {"redis-options": ("--broker-option", "global_keyprefix=shop:", "--broker-option", "sep=:")}
 
 
 def make_shop(request: pytest.FixtureRequest, setup: str) -> Project:
@@ -74,7 +80,7 @@ def make_shop(request: pytest.FixtureRequest, setup: str) -> Project:
     environ = {"CELERY_BROKER_URL": broker, "CELERY_RESULT_BACKEND": results}
     shop = request.getfixturevalue("project")(plan=None, tasks=None, environ=environ)
     shop.write("shop.py", APP.format(settings=SETTINGS[setup]))
-    shop.write("Procfile", f"worker: celery {' '.join(WORKER)}\n")
+    shop.write("Procfile", f"worker: celery {' '.join(WORKER)}\nbeat: celery -A shop beat\n")
     return shop
 
 
@@ -91,8 +97,13 @@ def python(shop: Project, *arguments: str) -> str:
     return completed.stdout
 
 
-def run_workload(shop: Project, start_worker: Callable[[], Running]) -> tuple[list[list[str]], list]:
-    """Queue the workload, then run it. Return the (queue, label) of each run in order, and the results."""
+def run_workload(
+    shop: Project, start_worker: Callable[[], Running], check: Callable[[], None] | None = None
+) -> tuple[list[list[str]], list]:
+    """Queue the workload, run it, and call `check` before the worker stops.
+
+    Return the (queue, label) of each run in order, and the results.
+    """
     log: Path = shop.write("runs.log", "")
     task_ids = python(shop, SEND)
     worker = start_worker()
@@ -100,6 +111,8 @@ def run_workload(shop: Project, start_worker: Callable[[], Running]) -> tuple[li
         keys = [f"celery-task-meta-{task_id}" for task_id in json.loads(task_ids)]
         eventually(lambda: client.exists(*keys) == len(keys))
         results = [(meta["status"], meta["result"]) for meta in map(json.loads, client.mget(keys))]
+    if check is not None:
+        check()
     assert worker.stop() == 0, worker.log
     return [line.split() for line in log.read_text().splitlines()], results
 
@@ -119,12 +132,32 @@ def test_workload_behaves_the_same_before_during_and_after_adoption(request, set
     def adopted_worker() -> Running:
         return shop.start_celeriac("worker", "celery")
 
-    stock_runs, stock_results = run_workload(shop, stock_worker)
+    def check_as_observer() -> None:
+        assert_no_problem(shop, "--broker", shop.environ["CELERY_BROKER_URL"], *BROKER_OPTIONS.get(setup, ()))
+
+    def check_with_stock_beat() -> None:
+        # At first, the beat is on another host for all that the doctor knows.
+        assert_no_problem(shop)
+        beat = shop.start_celery("-A", "shop", "beat", "-l", "info")
+        beat.wait_for_log("beat: Starting")
+        assert_no_problem(shop)
+        beat.stop()
+
+    def check_with_celeriac_beat() -> None:
+        beat = shop.start_celeriac("beat")
+        beat.wait_for_log("now leading")
+        assert_no_problem(shop)
+        beat.stop()
+
+    stock_runs, stock_results = run_workload(shop, stock_worker, check_as_observer)
     sender_line = adopt(shop)
     outcomes = [run_workload(shop, adopted_worker)]
     shop.write("shop.py", f"{source}\n{sender_line}\n")
-    outcomes.append(run_workload(shop, adopted_worker))
-    outcomes.append(run_workload(shop, stock_worker))
+    shop.write("celeriac.toml", (shop.folder / "celeriac.toml").read_text() + "[records]\n")
+    recorder = shop.start_celeriac("recorder")
+    outcomes.append(run_workload(shop, stock_worker, check_with_stock_beat))
+    outcomes.append(run_workload(shop, adopted_worker, check_with_celeriac_beat))
+    recorder.stop()
     assert shop.celeriac("adopt", "--revert").returncode == 0
     shop.write("shop.py", source)
     outcomes.append(run_workload(shop, stock_worker))

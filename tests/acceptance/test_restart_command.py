@@ -10,6 +10,7 @@ import pytest
 from celeriac.errors import SuperviseError
 from celeriac.supervise.restart import RestartRequest, RestartRequestAndStatusFiles
 from celeriac.system.locks import hold_file_lock
+from support.diagnosis import assert_no_problem
 from support.waiting import eventually
 
 PLAN = """\
@@ -80,6 +81,7 @@ def test_broken_code_keeps_the_old_worker_and_working_code_replaces_it(project):
     restart = shop.start_celeriac("restart", "--delay", "0")
     assert "newer" in version(shop), "the new worker takes tasks while the old one is still busy"
     assert workers(shop)["web-1"] == before["web-1"]
+    assert_no_problem(shop)
     shop.write("finish", "")
     assert restart.wait() == 0, restart.log
     assert restart.log.splitlines() == ["starting web-2 to replace web-1", "web-2 has replaced web-1"]

@@ -89,6 +89,8 @@ def production(tls_redis: TlsRedisServer, tmp_path_factory: pytest.TempPathFacto
         made.workers = made.start_make("celery-worker-all-prod")
         made.services.wait_for_log("services are ready", within=WITHIN_S)
         made.workers.wait_for_log("ready:", within=WITHIN_S)
+        # The tests that need a beat start their own.
+        eventually(lambda: made.troubles() == ["beat-none"], within=WITHIN_S, every=0.5)
         yield made
     finally:
         made.close()

@@ -15,6 +15,7 @@ import pytest
 
 from applications.example import Example
 from servers.redis_server import free_port
+from support.diagnosis import assert_no_problem
 from support.project import Running
 from support.waiting import eventually
 
@@ -58,6 +59,7 @@ def running(catalogue: Catalogue) -> Iterator[Catalogue]:
     sent = catalogue.celeriac("send", "catalogue.workflow.refresh", "--wait", within=WITHIN_S)
     assert sent.returncode == 0, sent.stderr
     eventually((catalogue.folder / "data" / "catalogue.json").exists, within=WITHIN_S)
+    assert_no_problem(catalogue)
     yield catalogue
 
 

@@ -31,6 +31,7 @@ from servers.postgres_server import PostgresServer
 from servers.redis_cluster import RedisCluster
 from servers.redis_server import RedisServer, free_port
 from support.browser import Browser
+from support.diagnosis import assert_no_problem
 from support.project import Running
 from support.waiting import eventually
 
@@ -158,6 +159,7 @@ def site(
         plan.write(QUICK)
     try:
         made.begin()
+        assert_no_problem(made)
         yield made
     finally:
         made.close()

@@ -23,6 +23,7 @@ from servers.postgres_server import PostgresServer
 from servers.rabbitmq_server import RabbitMQServer
 from servers.redis_server import free_port
 from support.browser import Browser
+from support.diagnosis import assert_no_problem
 from support.project import Running
 from support.waiting import eventually
 
@@ -182,6 +183,7 @@ def production(
         server = made.start_make("runserver", ARGS=f"{address} --noreload")
         made.up.wait_for_log("ready:", within=WITHIN_S)
         eventually(lambda: answers(made.site, server), within=WITHIN_S)
+        assert_no_problem(made)
         yield made
     finally:
         made.close()

@@ -20,6 +20,7 @@ from applications.example import Example
 from celeriac.onboarding.scaffold import TemplateOptions, generate_project_from_template
 from servers.redis_server import free_port
 from servers.sqs_server import SqsServer
+from support.diagnosis import assert_no_problem
 from support.project import SOURCE, Project, Running
 from support.waiting import eventually
 
@@ -86,6 +87,7 @@ def running(on_redis: Etl) -> Iterator[Running]:
     """`make up`."""
     up = on_redis.start_make("up")
     up.wait_for_log("ready: 8 running", within=WITHIN_S)
+    assert_no_problem(on_redis)
     yield up
     stop(on_redis, up)
 

@@ -13,6 +13,7 @@ import pytest
 
 from applications.crash_shop import broker_url
 from celeriac import create_app
+from support.diagnosis import assert_no_problem
 from support.waiting import eventually
 
 PLAN = """
@@ -91,9 +92,13 @@ def deploy_under_load(shop, deploys):
     sender.start()
     try:
         for release in range(1, deploys + 1):
+            shop.project.environ["RELEASE"] = str(release)
+            assert_no_problem(shop.project)
             new = shop.start(release)
             old.wait_for_log(f"postponing the unknown task receipt{release}", within=120)
+            assert_no_problem(shop.project)
             assert old.stop() == 0, old.log
+            assert_no_problem(shop.project)
             old = new
     finally:
         is_over.set()
