@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import pkgutil
+import re
 import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from simulation.bugs import BUGS
@@ -117,6 +119,20 @@ def test_every_pair_of_policies_meets_every_fault_and_store():
         if not missing:
             break
     assert not missing
+
+
+def test_the_manual_has_each_sentence_that_the_model_cites():
+    here = Path(__file__).parent
+    sources = "".join(path.read_text() for path in here.glob("*/*.py"))
+    citations = re.findall(r'# (\S+\.md): "(.+)"', sources)
+    assert citations
+    missing = []
+    for page, words in citations:
+        markdown = (here.parents[1] / "docs" / page).read_text()
+        text = re.sub(r"\[([^\[\]]+)\]\([^)]+\)", r"\1", markdown).replace("**", "")
+        if words not in text:
+            missing.append((page, words))
+    assert missing == []
 
 
 def test_a_file_keeps_everything_about_a_scenario():

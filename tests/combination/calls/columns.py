@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -262,8 +263,9 @@ def judge_unique(evidence: Evidence) -> Outcome | None:
 
 def judge_batch(evidence: Evidence) -> Outcome | None:
     sizes = tuple(start["items"] for start in evidence.events("start"))
-    # On RabbitMQ and SQS, a batch is sent twice if its publisher stalls.
-    if set(sizes) == {2}:
+    # reference/flow-control.md: "On RabbitMQ and SQS, a blocked task can run twice"
+    may_be_doubled = os.environ["CALLS_BROKER"].startswith(("amqp", "sqs"))
+    if sizes == (2,) or (may_be_doubled and sizes == (2, 2)):
         return Outcome.APPLIES
     if sizes == (1, 1):
         return Outcome.IGNORED

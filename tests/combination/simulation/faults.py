@@ -145,7 +145,7 @@ class Injector:
 
     armed: list[ArmedFault] = field(default_factory=list)
     outages: list[Outage] = field(default_factory=list)
-    on_fault: Callable[[str, str], object] = lambda kind, store: None
+    on_fault: Callable[[Fault, str], object] = lambda fault, store: None
     latency: random.Random = field(default_factory=random.Random)
     set_server_clock: Callable[[float], object] = lambda epoch: None
     #: If Redis is the broker, a connection on which to wait for its notifications.
@@ -174,8 +174,8 @@ class Injector:
             return commit()
         fault = self._next_fault(process, store)
         kind = fault.kind if fault else None
-        if kind:
-            self.on_fault(kind, store)
+        if fault:
+            self.on_fault(fault, store)
         if kind == "crash before":
             SCHEDULER.kill(process)
         if kind == "lost request":

@@ -115,13 +115,18 @@ class Observation:
 
 @dataclass(frozen=True)
 class Strike:
-    """A fault that has struck. It affected the processes whose name starts with `role`."""
+    """A fault that has struck. It affected the processes whose name starts with `role`.
+
+    Attributes:
+        delay_s: How long a late reply has taken.
+    """
 
     kind: str
     role: str
     store: str
     since: float
     until: float
+    delay_s: float = 0.0
 
 
 @dataclass
@@ -133,6 +138,7 @@ class History:
         pauses: The target, start and end of each pause.
         overrides: Each override, with the start and end of its command.
         workers_started_at: When the first workers were ready.
+        partly_withdrawn: Calls with one id, of which a cancellation has removed at least one, and its time.
         discarded: When the dead letter of each task id was discarded, and its reason.
     """
 
@@ -144,6 +150,7 @@ class History:
     pauses: list[tuple[str, float, float]] = field(default_factory=list)
     overrides: list[tuple[Override, float, float]] = field(default_factory=list)
     workers_started_at: float = inf
+    partly_withdrawn: list[tuple[list[Call], float]] = field(default_factory=list)
     discarded: dict[str, tuple[float, str]] = field(default_factory=dict)
     violations: list[str] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)

@@ -1,4 +1,7 @@
-"""The model: what must be true of a history. Each check yields one sentence for each violation."""
+"""The model: what must be true of a history. Each check yields one sentence for each violation.
+
+A comment of the form `PAGE: "WORDS"` quotes the sentence of the manual that allows an outcome.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,7 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     """Return the state in which a call has legitimately finished, or None."""
     result = seen.states.get(call.id or "")
     # The result of a reused id may be that of another call.
+    # reference/results.md: "A result in another state is overwritten if the task runs again or its id is reused"
     is_overwritten = result in _FINAL_RESULTS and _has_reused_id(history, call)
     is_revoked = result == "REVOKED" or is_overwritten or history.scenario.has("ignore_result")
     if call.has_succeeded:
@@ -55,17 +59,21 @@ def final_state(history: History, seen: Observation, call: Call) -> str | None:
     if any(run.outcome == "running" for run in call.runs):
         return None
     letter = _dead_letter_reason(history, seen, call)
+    # reliability.md: "Every accepted task runs or is stored as a dead letter"
     if letter and (_may_die(history, call) or is_rightly_poison(history, letter)):
         return "dead"
+    # reference/records.md: "no second dead letter is created"
     if _has_failed(call) and _shares_replayed_letter(history, call):
         return "dead"
     has_failed = result == "FAILURE" or history.scenario.has("ignore_result") or _has_failed(call)
     if history.scenario.has("no dead letters") and has_failed and _may_die(history, call):
         return "dead"
+    # reliability.md: "unless it is cancelled, expires or is merged with another call"
     if call.is_targeted and (is_revoked or call.status != "accepted"):
         return "revoked"
     if call.expires_at <= SCHEDULER.now and (is_revoked or call.status != "accepted"):
         return "expired"
+    # how-to/cancel.md: "A cancelled task and the later steps of its chain get the state"
     if call.send.form in ("chain", "chord"):
         states = [final_state(history, seen, each) for each in call.needs]
         if any(state not in (None, "succeeded") for state in states):
@@ -103,9 +111,11 @@ def _has_failed(call: Call) -> bool:
 def _may_die(history: History, call: Call) -> bool:
     return (
         _has_failed(call)
+        # reliability.md: "starts only after its dependencies have succeeded"
         or any(not each.has_succeeded or each.is_replayed or each.is_targeted for each in call.needs)
         # A task whose worker died before storing its result can be superseded instead of being run again.
         or (bool(call.needs) and bool(history.faults) and history.scenario.has(*NEWEST_WINS))
+        # reliability.md: "Calls of a removed task become dead letters"
         or (call.send.task == "work" and "remove task" in history.actions)
         # An unknown task becomes a dead letter if the broker does not accept its postponed message.
         or (
@@ -123,6 +133,7 @@ def is_rightly_poison(history: History, reason: str) -> bool:
     crashes = sum(
         strike.role.startswith("worker") and strike.kind.startswith("crash") for strike in history.strikes
     )
+    # reliability.md: "A task that keeps crashing becomes a dead letter"
     return reason.startswith("poison") and crashes >= Plan().letters.after
 
 
@@ -143,8 +154,10 @@ def _substitutes(history: History, call: Call) -> list[Call]:
     if call.send.form in _NEVER_MERGED or call.send.client:
         return []
     duplicates = _duplicates(history, call)
+    # reliability.md: "When calls are merged, the newest wins"
     if history.scenario.has(*NEWEST_WINS):
         return [other for other in duplicates if other.number > call.number]
+    # how-to/unique-tasks.md: "only one of several equal calls is pending or running at a time"
     if history.scenario.has("join", "drop"):
         # After a fault, the claim of a finished run can take a while to be released.
         slack_s = inf if history.faults else _LATENCY_S
@@ -177,8 +190,10 @@ def check_finished(history: History, seen: Observation) -> list[str]:
         elif history.scenario.has("ignore_result") or state == "skipped":
             continue
         elif call.is_dropped:
+            # how-to/unique-tasks.md: "The state `IGNORED`, and `None` from `get()`"
             continue  # only the caller's own result object says IGNORED
         elif is_dead and "results outage" in history.faults and "remove task" in history.actions:
+            # reliability.md: "A dead letter can lack a result"
             continue  # a worker does not wait for the result store before it dead-letters an unknown task
         elif result not in _FINAL_RESULTS:
             violations.append(f"result: {call} has finished as {state}, but its result is {result}.")
@@ -200,6 +215,7 @@ def _check_own_result(history: History, seen: Observation, call: Call) -> Iterat
     if result == "SUCCESS":
         owners = [call, *_substitutes(history, call)]
         if _has_reused_id(history, call):
+            # reference/results.md: "A `SUCCESS` result is never overwritten"
             owners += history.calls_with_id(call.id)  # The first SUCCESS of an id stays.
         value = seen.values[call.id]
         if not any(owner.has_succeeded and owner.number in value for owner in owners):
@@ -210,17 +226,21 @@ def _check_own_result(history: History, seen: Observation, call: Call) -> Iterat
 
 def _may_lose_outcome(history: History, seen: Observation, call: Call) -> bool:
     """Return whether a fault may have kept the result from its store, and the call could then end without a run."""
+    # how-to/cancel.md: "Whether and when a running task stops depends on its executor"
     if call.is_targeted:
         return True
     reason = _dead_letter_reason(history, seen, call) or ""
     if is_rightly_poison(history, reason):
+        # reliability.md: "A task that has succeeded can keep `FAILURE` and a dead letter"
         return True  # The crashes can have left two messages, of which only one has become poison.
     if not any(strike.until >= call.runs[-1].ended_at for strike in history.strikes):
         return False
     result = seen.states.get(call.id or "")
+    # reference/flow-control.md: "older calls are not retried or redelivered, but end as `REVOKED`"
     may_be_revoked = result in ("REVOKED", None) or history.scenario.has("ignore_result")
     if may_be_revoked and (call.expires_at < inf or history.scenario.has(*NEWEST_WINS)):
         return True
+    # reference/flow-control.md: "A finished task can run again, out of order, if its message is never acknowledged"
     return reason.startswith(("poison", "unknown-task"))
 
 
@@ -300,6 +320,9 @@ def check_runs(history: History) -> Iterator[str]:
 
 
 def _check_starts(history: History) -> Iterator[str]:
+    for calls, withdrawn_at in history.partly_withdrawn:
+        if all(any(run.started_at > withdrawn_at for run in call.runs) for call in calls):
+            yield f"withdrawn: {_names(calls)} all ran after one of them was cancelled."
     for call in history.calls:
         if not call.runs:
             continue
@@ -308,14 +331,17 @@ def _check_starts(history: History) -> Iterator[str]:
             yield f"rejected: {call} ran although its sender was told that it was not sent."
         if any(run.started_at > call.withdrawn_at for run in call.runs):
             yield f"withdrawn: {call} ran after it was cancelled or purged."
+        # how-to/unique-tasks.md: "Replaces the existing task's arguments and countdown"
         # A call that gives its arguments to a duplicate runs at that duplicate's time.
         if started_at < call.not_before - _LATENCY_S and not (call.is_replayed or _is_merged(history, call)):
             yield f"early: {call} started before it was due."
+        # reliability.md: "After a crash, a task can run again"
         if not history.faults and sum(run.outcome == "succeeded" for run in call.runs) > 1:
             yield f"duplicate: {call} succeeded twice without a fault."
         for needed in call.needs:
             candidates = [needed, *(_duplicates(history, needed) if history.scenario.has(*MERGING) else ())]
             runs = [run for each in candidates for run in each.runs]
+            # reliability.md: "even with `ignore_result`, unless you replay it"
             if not call.is_replayed and not any(
                 r.outcome == "succeeded" and r.ended_at <= started_at for r in runs
             ):
@@ -339,10 +365,12 @@ def _check_batches(history: History) -> Iterator[str]:
 def _check_pauses(history: History) -> Iterator[str]:
     scenario = history.scenario
     has_key = scenario.is_keyed and bool(set(scenario.policies) - {"limit", "breaker"})
+    # reference/faults.md: "A worker that cannot reach the coordination store does not notice a new `celeriac pause`"
     if history.faults:
         return
     for target, since, until in history.pauses:
         for run in history.runs:
+            # how-to/cancel.md: "Tasks that a worker has already reserved from a paused queue still run"
             if target.startswith("queue:"):
                 is_paused = all(call.sent_at > since + PAUSE_TAKES_S for call in run.calls)
             elif target.startswith("key:"):
@@ -351,6 +379,7 @@ def _check_pauses(history: History) -> Iterator[str]:
                 )
             else:
                 is_paused = run.task == "work"
+            # how-to/cancel.md: "Workers normally apply a pause within two seconds"
             if is_paused and since + PAUSE_TAKES_S < run.started_at < until:
                 yield f"pause: {run} started while {target} was paused."
 
@@ -472,6 +501,7 @@ def check_streams(history: History, seen: Observation, read: Callable[[str], lis
         is_shared = run.calls[0].send.form in CHOSEN_IDS and len(history.calls_with_id(run.task_id)) > 1
         if run.task == "report" or is_shared:
             continue
+        # how-to/streams.md: "the broker delivers a task twice, the task's stream can end without the complete output"
         if run.calls[0].send.resumes and _may_be_two_calls(history, run.calls[0]):
             continue  # Each has its own checkpoints, and they share the stream like any calls with one id.
         if any(_may_lose_outcome(history, seen, call) for call in run.calls):
@@ -516,6 +546,7 @@ def _order_ends_at(history: History) -> float:
     """Return when the promise of order ends. `ordered` keeps it through faults, and through deploys that keep it."""
     if history.scenario.has("ordered"):
         return _first_action_at(history, ("remove limits", "remove task"))
+    # reliability.md: "a worker or a server fails, a deploy or an override intervenes, or a call is over a minute late"
     overridden_at = [at for change, at, _ in history.overrides if change.policy == "concurrency"]
     late_at = [call.sent_at + _LATE_AFTER_S for call in history.calls if call.send.task == "report"]
     return min(history.first_fault_at, _first_action_at(history, PLAN_CHANGES), *overridden_at, *late_at)
@@ -527,6 +558,7 @@ def _check_order(history: History) -> Iterator[str]:
     if not scenario.has("concurrency") or scenario.capacity > 1 or scenario.has(*MERGING):
         return
     if scenario.old_workers and not scenario.has("ordered"):
+        # how-to/releases.md: "later calls can overtake it"
         return  # Later calls overtake one that waits for a deploy.
     for runs in _by_limit(history, by_tenant=scenario.has("batch"), until=_order_ends_at(history)):
         started = [call for run in runs for call in run.calls if call.runs[0] is run]
@@ -541,6 +573,7 @@ def _ordered_route(history: History, call: Call) -> str | None:
     """Return the way in which a call gets its place in line, or None if its place is not promised."""
     if call.status != "accepted":
         return None
+    # reliability.md: "Delayed calls, and those from stock Celery, the spool or the outbox, join the order later"
     if call.send.form == "outbox":
         return "outbox"
     if call.send.form not in ("plain", "expires", *CHOSEN_IDS, *SENDERS):
@@ -588,6 +621,7 @@ def _check_ordered_keys(history: History) -> Iterator[str]:
     endings = _endings(history)
     for runs in _by_limit(history, until=_order_ends_at(history)):
         for run, following in itertools.pairwise(runs):
+            # reference/flow-control.md: "Succeeds, expires, is cancelled, or fails without a dead letter"
             has_ended = (
                 history.discarded.get(run.task_id, (inf,))[0] <= following.started_at
                 or any(call.is_targeted or call.expires_at <= following.started_at for call in run.calls)
@@ -609,6 +643,7 @@ def _check_newest_wins(history: History) -> Iterator[str]:
         newest_started_at = 0.0
         for run in runs:
             call = run.calls[0]
+            # reliability.md: "an older one runs only if it was suspended, is replayed, or was already starting"
             if call.send.form != "plain" or call.is_replayed or call.send.behaviour == "replaces itself":
                 continue
             if call.send.client:
@@ -622,6 +657,7 @@ def _check_newest_wins(history: History) -> Iterator[str]:
                 newest_started_at = run.started_at
                 continue
             # Debounced runs may overlap, so two that the store has admitted in order can start in either order.
+            # reference/flow-control.md: "task's runs can overlap, and start in either order"
             is_race = history.scenario.has("debounce") and run.started_at - newest_started_at <= _LATENCY_S
             if not is_race and not _was_admitted_late(history, run, newest_started_at):
                 yield f"stale: {call} started after the newer {newest}."
@@ -629,8 +665,11 @@ def _check_newest_wins(history: History) -> Iterator[str]:
 
 def _was_admitted_late(history: History, run: Run, newer_started_at: float) -> bool:
     """Return whether a debounced run may have waited for the store's reply while a newer call started."""
+    # reference/flow-control.md: "or the store responds late, that call can still run last"
     return history.scenario.has("debounce") and any(
-        strike.kind == "late reply" and strike.role == run.process and strike.since <= newer_started_at
+        strike.kind == "late reply"
+        and strike.role == run.process
+        and strike.since <= newer_started_at <= strike.since + strike.delay_s + _LATENCY_S
         for strike in history.strikes
     )
 
@@ -651,6 +690,7 @@ def _check_items(history: History) -> Iterator[str]:
 
 def _may_be_two_calls(history: History, call: Call) -> bool:
     """Stock Celery publishes again after a lost reply, and nothing shows that the two messages are one call."""
+    # reliability.md: "Two runs of a task can overlap if a repeated send leaves two messages"
     return call.send.client == "stock" and was_sent_during_fault(history, call)
 
 
@@ -679,6 +719,7 @@ def _check_discards(history: History) -> Iterator[str]:
     """A late copy of a call does not start after its dead letter was discarded, if its worker can learn of that."""
     for task_id, (discarded_at, _) in history.discarded.items():
         calls = history.calls_with_id(task_id)
+        # reference/faults.md: "coordination store skip any redelivery, retry or deferral of a poison or discarded call"
         may_be_unknown = any(
             strike.store == "coordination" and strike.until >= discarded_at for strike in history.strikes
         )

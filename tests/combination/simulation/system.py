@@ -75,6 +75,7 @@ from simulation.scheduler import SCHEDULER, ProcessVariable
 
 QUEUE = "default"
 BATCH_SIZE = 3
+BATCH_WAIT_S = 1
 SHARED_CAPACITY = 2
 #: The header that tells a call from an earlier one with the same id and arguments.
 NUMBER_HEADER = "call_number"
@@ -313,7 +314,7 @@ class Deployment:
             "rate": f'rate = "{self.scenario.starts_per_s}/s"',
             "breaker": 'breaker = { name = "service", failures = 1, window = "10s", cool_down = "3s" }',
             "debounce": 'debounce = { quiet = "1s", at_most = "4s" }',
-            "batch": f'batch = {{ size = {BATCH_SIZE}, wait = "1s" }}',
+            "batch": f'batch = {{ size = {BATCH_SIZE}, wait = "{BATCH_WAIT_S}s" }}',
             **{mode: f'unique = {{ on_conflict = "{mode}" }}' for mode in UNIQUE},
         }
         lines = [settings[name] for name in policies if name in settings]

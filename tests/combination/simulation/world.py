@@ -42,7 +42,7 @@ from simulation.scenario import (
     Wait,
 )
 from simulation.scheduler import EPOCH, SCHEDULER, Process, start_thread
-from simulation.system import NUMBER_HEADER, QUEUE, Deployment, Node, is_rejection
+from simulation.system import BATCH_SIZE, BATCH_WAIT_S, NUMBER_HEADER, QUEUE, Deployment, Node, is_rejection
 
 T = TypeVar("T")
 
@@ -617,11 +617,20 @@ class World:
                 call.is_targeted = True
         if self._operate(f"cancel {target}", lambda node: node.cancel(target.id)):
             self.history.log(f"{target} was withdrawn")
-            if self._scenario.has("batch") and len(calls) > 1:
-                # The command may have removed only a namesake. A call that has joined a batch stays in it.
-                calls = [call for call in calls if call.send.task != "work"]
+            if len(calls) > 1:
+                self.history.partly_withdrawn.append((calls, SCHEDULER.now))
+                # reference/flow-control.md: "Once a call has joined a batch, only the whole batch can be cancelled"
+                calls = [call for call in calls if not self._may_be_in_batch(call)]
             for call in calls:
                 call.withdrawn_at = SCHEDULER.now
+
+    def _may_be_in_batch(self, call: Call) -> bool:
+        """Return whether a batch can have formed with a call, because it was full or a worker has found it due."""
+        if not self._scenario.has("batch") or call.send.task != "work":
+            return False
+        batched = [other for other in self.history.calls if other.send.task == "work"]
+        is_due = self.history.workers_started_at < inf and SCHEDULER.now >= batched[0].sent_at + BATCH_WAIT_S
+        return is_due or len(batched) >= BATCH_SIZE or bool(self.history.faults)
 
     def _purge(self) -> None:
         self._wait_until_quiet()
@@ -679,7 +688,7 @@ class World:
             if role in self._members:
                 SCHEDULER.kill(self._members.pop(role).process)
         self._operate("move to another broker", lambda node: node.move(target))
-        # With its old plan, it would forward the shared spool to the old broker.
+        # reliability.md: "A process that still has the old plan forwards the spool to the old broker"
         SCHEDULER.kill(self._members.pop("operator").process)
         self._deployment = target
         self._observer = self._create_node()
@@ -718,8 +727,10 @@ class World:
         self._end_runs(worker.process)
         SCHEDULER.kill(worker.process)
 
-    def _record_fault(self, kind: str, store: str) -> None:
-        self.history.strikes.append(Strike(kind, SCHEDULER.process.name, store, SCHEDULER.now, SCHEDULER.now))
+    def _record_fault(self, fault: Fault, store: str) -> None:
+        kind = fault.kind
+        now = SCHEDULER.now
+        self.history.strikes.append(Strike(kind, SCHEDULER.process.name, store, now, now, fault.duration_s))
         self.history.log(f"FAULT: {kind}, writing to {store} in {describe_callers(6)}")
         if kind.startswith("crash"):
             self._end_runs(SCHEDULER.process)
