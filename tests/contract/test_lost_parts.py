@@ -167,6 +167,18 @@ def test_stored_result_that_the_chord_missed_is_counted(app: Any, look: Any) -> 
     assert body.payload[0] == [[0, 1, 2]]
 
 
+def test_failure_from_before_a_replay_is_not_counted_while_its_task_is_queued(app: Any, look: Any) -> None:
+    whole = send(app)
+    for part in whole.parent.results:
+        app.backend.mark_as_failure(part.id, ValueError("an earlier step has failed"))
+    look()
+    assert whole.state == "PENDING"
+    for place, message in enumerate(take_all(app)):
+        end(app, message, place)
+    (body,) = take_all(app)
+    assert body.payload[0] == [[0, 1, 2]]
+
+
 def test_doctor_finds_a_chord_that_the_result_backend_has_forgotten(
     app: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -134,7 +134,7 @@ class LostChordMonitor:
         if has_ended(backend, chord):
             return
         missing = missing_header_tasks(backend, chord)
-        if _complete_chord_from_stored_results(backend, chord, missing):
+        if _complete_chord_from_stored_results(backend, locator, chord, missing):
             return
         progress = self._progress[group_id]
         if locator.any_awaited_task_exists(chord, missing):
@@ -288,7 +288,7 @@ def describe_lost_header_tasks(chord: ChordManifest, missing: Sequence[MissingHe
 
 
 def _complete_chord_from_stored_results(
-    backend: ChordBackend, chord: ChordManifest, missing: list[MissingHeaderTask]
+    backend: ChordBackend, locator: TaskLocator, chord: ChordManifest, missing: list[MissingHeaderTask]
 ) -> bool:
     """Complete a chord from stored results. Return False if any are missing."""
     ended = {}
@@ -296,6 +296,10 @@ def _complete_chord_from_stored_results(
         ended[task] = backend.get_task_meta(task.ids[0], cache=False)
         if ended[task]["status"] not in states.READY_STATES:
             return False
+    # A task can have a failure from before a replay, when it was skipped, and still be waiting to run.
+    has_failure = any(meta["status"] in states.PROPAGATE_STATES for meta in ended.values())
+    if has_failure and locator.any_awaited_task_exists(chord, missing):
+        return False
     for (place, ids), meta in ended.items():
         state, value = meta["status"], meta["result"]
         part = HeaderTaskOutcome(
