@@ -150,7 +150,7 @@ def summary(page: Page) -> str:
 def test_failure_group_is_found_checked_and_replayed(site: Site, browser: Browser) -> None:
     keep(site.plan, *(letter(number) for number in range(30)), letter(50, message="'price'", traceback=None))
     page = open_page(browser, site.url)
-    refresh_until(page, "31 dead letters\\s+Their work is not done")
+    refresh_until(page, "31 dead letters\\s+KeyError: .sku., among other errors\\s+Their work is not done")
     follow(page, "td a >> text=KeyError: 'sku'")
     assert page.inner_text("h1") == "KeyError: 'sku'"
     assert "return" not in page.locator("pre.frame").first.inner_text()

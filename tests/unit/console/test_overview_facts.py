@@ -63,7 +63,9 @@ def test_an_outage_leads_the_page_only_while_it_lasts(console, monkeypatch, prob
     with monkeypatch.context() as outage:
         outage.setattr(f"celeriac.control.storage.probing.{probe}", refuse)
         eventually(lambda: codes(client) == [code, "DOC-601"])
-        assert f"{sentence} 1 other problem needs attention." in client.get("/").text
+        page = client.get("/", headers=JSON).json()
+        assert page["sentence"].startswith(f"{sentence} 1 other problem needs attention.")
+        assert "connection refused" in page["problems"][0]["card"]["error"]
     eventually(lambda: codes(client) == ["DOC-601"])
 
 

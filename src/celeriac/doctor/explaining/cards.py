@@ -49,7 +49,7 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
         queue: Its queues, such as 'queue "mail"', unless the title or the place names them.
         key: The key of a policy that it concerns, such as 'key "acme" and 2 others'.
         error: The class of the most common exception, if calls are failing. Otherwise, the error that has left
-            calls dead or waiting.
+            calls dead or waiting, or that of an outage.
         more: The rest of a long fix.
         evidence: What was observed, one observation each.
     """
@@ -118,6 +118,8 @@ def _describe_keys(cause: Finding) -> str:
 
 def _describe_error(incident: Incident) -> str:
     cause = incident.cause
+    if incident.is_outage:
+        return cause.message
     if cause.change.error:
         return cause.change.error.rpartition(".")[2]
     errors = [cause.quoted_error]
@@ -132,6 +134,8 @@ def _describe_error(incident: Incident) -> str:
 
 def counted_finding(incident: Incident) -> Finding:
     """Return the finding whose calls a card counts and links to. Symptoms count other calls than their cause."""
+    if incident.is_outage:  # It affects every call, and its symptoms may be older.
+        return incident.cause
     return next((it for it in (incident.cause, *incident.related) if it.affected), incident.cause)
 
 
