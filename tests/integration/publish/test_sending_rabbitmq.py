@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -21,6 +22,7 @@ from celeriac.message.codec import republishable
 from celeriac.plan import Sending, Spool
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
+from celeriac.publish.send import Send
 from celeriac.publish.shared import SharedPublisher
 from faults.refusing import AWAY
 from support.waiting import eventually
@@ -98,8 +100,9 @@ def test_full_queue_that_rejects_raises_queue_full(make: Any, name: str) -> None
     add = app.tasks["rabbits.add"]
     for i in range(3):
         add.delay(i)
-    with pytest.raises(QueueFull) as raised:
+    with patch.object(Send, "pause") as pause, pytest.raises(QueueFull) as raised:
         add.delay()
+    assert not pause.called
     assert raised.value.queue == name
     assert _waits(app, name) == 3
 

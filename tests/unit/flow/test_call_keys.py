@@ -395,6 +395,12 @@ def test_a_position_that_cannot_be_the_keys_is_refused(make_shop, position, code
         task.delay("ann", 3)
 
 
+def test_position_zero_is_refused_if_the_key_is_a_later_argument(make_shop):
+    task = make_shop().task(report, policy=Policy(key="month", key_position=0, unique=Unique()))
+    with pytest.raises(AppError, match="APP-171"):
+        task.delay("ann", 3)
+
+
 @pytest.mark.parametrize(("key", "position"), [("month", None), ("account", 0), ("account.id", 0)])
 def test_a_position_in_code_applies_only_to_its_own_argument(make_shop, key, position):
     shop = make_shop(tasks={"indexing": Policy(key=key, concurrency=1)})
