@@ -29,7 +29,7 @@ from celeriac.errors import AppError, CoordinationUnavailable, FlowError, Letter
 from celeriac.flow.identity import MAX_KEY_CHARS
 from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.plan import SharedLimit
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.system.pool_process import SLOT
 from celeriac.tasks.policy import apply_policies_to_all_tasks
@@ -390,7 +390,7 @@ def test_a_replay_that_is_not_sent_keeps_the_key_waiting(open_ledger, monkeypatc
     ledger.send("a1 a2" if has_waiting_call else "a1")
     assert ledger.run() == "a1"
     letter = ledger.letter()
-    with failing(publisher, "publish_batch", error), suppress(Killed, LetterError):
+    with failing(retrying, "publish_batch", error), suppress(Killed, LetterError):
         ledger.operator.replay(letter)
     if has_waiting_call:
         ledger.sweep_after_expiry()

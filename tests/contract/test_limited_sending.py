@@ -28,7 +28,7 @@ from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
-from celeriac.publish import batching, publisher
+from celeriac.publish import batching, retrying
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
@@ -103,7 +103,7 @@ def make_shop(
 
 @pytest.fixture
 def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: True)
     monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
 
 

@@ -1,37 +1,31 @@
 """The publisher, which sends every task, schedule and dead letter: claim, encode, admit and publish.
 
-It encodes exactly as kombu's producer does, and waits for the broker's confirmation. A failed send is retried on a new
-connection until the deadline. After that, its `UnsentMessageHandler` spools the messages or raises an error. A send has
-one deadline, which includes its wait for a pooled connection and its requests to the coordination store: see `Send`.
-Only the messages that continue a running task have none: see `continuations`.
+It encodes exactly as kombu's producer does, and leaves the last step to `retrying`. A send has one deadline, which
+includes its wait for a pooled connection and its requests to the coordination store: see `Send`.
 """
 
 from __future__ import annotations
 
-import time
-from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import copy
-from functools import cache, partial
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.exceptions import SoftTimeLimitExceeded
 from kombu.entity import Exchange, maybe_delivery_mode
-from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 
 from celeriac.compat.kombu import PublishRelay, is_wrapped
 from celeriac.compat.sending import follows_from_a_task
-from celeriac.errors import BrokerUnavailable, CoordinationError, QueueFull, SendingError
+from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
-from celeriac.message.attempt import is_retry
 from celeriac.message.codec import ForwardedBody
-from celeriac.message.keys import IdempotencyKey, note_published
+from celeriac.message.keys import IdempotencyKey
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.publish.admission import (
@@ -40,14 +34,11 @@ from celeriac.publish.admission import (
     CallMerged,
     HeldCall,
     Publication,
-    is_subject_to_max_length,
 )
-from celeriac.publish.batching import OnPublished, body_bytes, publish_batch, split_into_batches
+from celeriac.publish.batching import OnPublished, split_into_batches
 from celeriac.publish.continuations import (
-    Continuation,
     exempt_from_own_queues,
     find_continued_request,
-    take_detour,
 )
 from celeriac.publish.fallback import (
     CURRENT_OUTBOX_BLOCK,
@@ -58,16 +49,15 @@ from celeriac.publish.fallback import (
 )
 from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.naming import name_call
-from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, MIN_PAUSE_S, Send
-from celeriac.publish.validation import ValidatingProducer, is_task_message, max_message_size
-from celeriac.runtime import flow_of, keep_keys_s, max_length_of
+from celeriac.publish.retrying import RetryingProducer
+from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, Send
+from celeriac.publish.validation import is_task_message, max_message_size
+from celeriac.runtime import flow_of, keep_keys_s
 from celeriac.security import message_guard_of
-from celeriac.system.deadlines import deadline, transfer_time_s, waiting_clock
-from celeriac.transports.confirmed import PartlyRejected
+from celeriac.system.deadlines import deadline
 from celeriac.transports.driver import DeduplicatingChannel
 from celeriac.transports.host_clock import clock_offset, stamp_sender_clock
 from celeriac.transports.registry import driver_of, measure_clock_offset
-from celeriac.transports.sending import queue_too_small_error
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -76,8 +66,6 @@ if TYPE_CHECKING:
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
 #: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
 _DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
-#: An attempt gets at least this share of the deadline, however long the earlier steps have taken.
-_MIN_ATTEMPT_SHARE = 0.1
 _KEYS_PER_REQUEST = 1000
 
 
@@ -107,7 +95,7 @@ class _Collection(msgspec.Struct):
             self.send.left_s = min(self.send.left_s, send.left_s)
 
 
-class Publisher(ValidatingProducer):
+class Publisher(RetryingProducer):
     """A kombu producer that keeps one channel for its whole lifetime.
 
     Sending raises `NotSent`, which is an `OperationalError`, or `QueueFull`.
@@ -129,10 +117,7 @@ class Publisher(ValidatingProducer):
         blocking: Collection[str] = (),
     ) -> None:
         """Create a publisher with the app's keys and limits. It waits for room in the `blocking` queues."""
-        super().__init__(connection, auto_declare=True)  # type: ignore[no-untyped-call]
-        self._app = app
-        self.deadline_s = deadline_s
-        self.fallback = fallback
+        super().__init__(app, connection, deadline_s, fallback, blocking)
         self.max_size_bytes = max_message_size(app)
         self._serialize_or_store = None
         if (payloads := payload_store_of(app)) is not None:
@@ -140,29 +125,17 @@ class Publisher(ValidatingProducer):
             over = payloads.settings.over
             over = min(over, self.max_size_bytes // 2) if self.max_size_bytes else over
             self._serialize_or_store = partial(serialize_or_store, app, over_bytes=over)
-        self._blocking = blocking
         self._released_keys_s = min(keep_keys_s(app), wire.IN_FLIGHT_S)
         self._guard = message_guard_of(app)
         flow = flow_of(app)
         self.admission: Admission | None = None if flow is None else flow.admission
         client = self.connection
-        # A `SharedPublisher` sends for other tasks, and its callers repeat a failed send themselves.
-        self._continues_tasks = isinstance(fallback, SpoolOrRaiseFallback)
-        self._detour = cache(partial(driver_of(client).create_detour, app))
         broker = connection_capabilities(client)
-        self._has_server = broker.has_server
         # Only a server recognizes a repeated send, and a fallback broker does not know what the preferred one has.
         recognizes_repeats = broker.stores_once and broker.has_server and not client.alt
         self._stores_once = broker.stores_once
-        self._has_atomic_batches = broker.batches
         # kombu's transports get Celery's messages.
         self._may_store_twice = broker.settles_for_slots and not recognizes_repeats
-        self._retryable_errors: tuple[type[Exception], ...] = (
-            OperationalError,
-            CoordinationError,  # A broker that applies limits itself could not give an ordered call its place.
-            *client.recoverable_connection_errors,
-            *client.recoverable_channel_errors,
-        )
         self._collection: _Collection | None = None
         self._collected_events: list[TaskMessage] | None = None
         self._open_batch: Any = None
@@ -437,17 +410,6 @@ class Publisher(ValidatingProducer):
                     emit("tasks", "send.refused", queue=message.queue, why="full")
                 raise error
 
-    def _too_small_error(self, batch: Sequence[TaskMessage]) -> QueueFull | None:
-        """Return the error for an atomic batch that one of its queues could not take even if it were empty."""
-        if not self._has_atomic_batches or len(batch) == 1:
-            return None
-        counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
-        for queue, count in counts.items():
-            max_length = max_length_of(self._app, queue)
-            if max_length is not None and count > max_length:
-                return queue_too_small_error(queue, count, max_length)
-        return None
-
     @contextmanager
     def collect_batch(self, policy: dict[str, Any] | None = None) -> Iterator[None]:
         """Collect the tasks that are published in the block, and send them in batches when it ends.
@@ -552,32 +514,6 @@ class Publisher(ValidatingProducer):
         except Exception:  # Each client library has its own errors, and the send itself has succeeded.
             self._drop_failed_connection()
 
-    def publish_batches_with_retries(self, waiting: list[list[TaskMessage]], send: Send) -> None:
-        """Publish batches of messages in order. Each batch is atomic if the broker supports that."""
-        if self._continues_tasks and (request := find_continued_request(waiting)) is not None:
-            self._continuation_of(request).run(send, partial(self._publish_until_deadline, waiting, send))
-        else:
-            self._publish_until_deadline(waiting, send, self.fallback)
-
-    def place_with_retries(
-        self, messages: Sequence[TaskMessage], send: Send, request: Callable[[], None]
-    ) -> None:
-        """Repeat the `request` that gives ordered calls their places, as for messages that the broker refuses.
-
-        If the coordination store stays unavailable, the messages are spooled instead, or `NotSent` is raised.
-        """
-
-        def place_until_deadline(fallback: UnsentMessageHandler) -> None:
-            try:
-                self._repeat_store_request(request, send)
-            except CoordinationError as error:
-                fallback.handle_unsent(error, sent=[], left=[messages], in_doubt=send.in_doubt)
-
-        if self._continues_tasks and (continued := find_continued_request([messages])) is not None:
-            self._continuation_of(continued).run(send, place_until_deadline)
-        else:
-            place_until_deadline(self.fallback)
-
     def read_with_retries(self, task: str, read: Callable[[Send], None]) -> None:
         """Repeat a request to the coordination store without which the next call, an ordered one, has no key.
 
@@ -599,214 +535,7 @@ class Publisher(ValidatingProducer):
                 self.begun_send = None
                 raise unplaced_error(task, error) from error
 
-    def _repeat_store_request(self, request: Callable[[], None], send: Send) -> None:
-        while True:
-            try:
-                return request()
-            except CoordinationError as error:
-                if not self._wait_before_retry(send, error):
-                    raise
-
-    def _continuation_of(self, request: Any) -> Continuation:
-        assert isinstance(self.fallback, SpoolOrRaiseFallback)
-        return Continuation(request, self.fallback, self._detour)
-
-    def _publish_until_deadline(  # noqa: PLR0912 - one branch for each way in which an attempt can end
-        self, waiting: list[list[TaskMessage]], send: Send, fallback: UnsentMessageHandler
-    ) -> None:
-        """Publish and remove the `waiting` batches, and pass those that remain at the deadline to `fallback`.
-
-        Each batch has its own deadline. Until then, a failed attempt is repeated on a new connection.
-
-        Args:
-            send: Tracks the time that is left. It is `in_doubt` if the broker may have stored the first batch
-                without confirming it, and lacks `has_connection` if no pooled connection became free in time.
-            fallback: Can store a batch before any attempt, in the outbox or, after a recent failure, in the spool.
-                It also spools the messages that could not be published, or else raises the caller's error.
-        """
-        sent: list[TaskMessage] = []
-        was_queue_missing = False
-        while waiting:
-            if not send.in_doubt and fallback.store_instead_of_publishing(waiting[0], send):
-                sent += waiting.pop(0)
-                continue
-            if not send.has_connection:
-                send.has_connection = True  # A continuation's next round connects.
-                fallback.handle_unsent(
-                    _pool_exhausted_error(), sent=sent, left=waiting, in_doubt=send.in_doubt
-                )
-                return
-            try:
-                self._attempt(waiting[0], send)
-            except PartlyRejected as refused:  # Only RabbitMQ accepts part of a batch.
-                sent += _remove_accepted(waiting, refused)
-                if not refused.lacks_queue and self._reroute_errbacks(waiting[0]):
-                    continue
-                # A queue that is still being created can reject messages too.
-                was_queue_missing |= refused.lacks_queue
-                may_wait = was_queue_missing or self._all_queues_block_when_full(waiting[0])
-                if may_wait and send.has_time_for(0):
-                    send.pause(MIN_PAUSE_S)
-                    continue
-                if refused.lacks_queue:
-                    outage = OperationalError(str(refused))
-                    fallback.handle_unsent(outage, sent=sent, left=waiting, in_doubt=False)
-                    return
-                full = _queue_full_error(refused, waiting[0][0].queue)
-                waiting[0] = _handle_full_queue(fallback, full, waiting, "", sent)
-            except QueueFull as refusal:
-                full = self._too_small_error(waiting[0]) or refusal
-                waiting[0] = _handle_full_queue(fallback, full, waiting, full.queue, sent)
-            except self._retryable_errors as error:
-                if self._wait_before_retry(send, error):
-                    self.connection.maybe_switch_next()
-                    continue
-                fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=send.in_doubt)
-                return
-            except Exception as error:
-                if not sent or isinstance(error, SoftTimeLimitExceeded):
-                    raise
-                fallback.handle_unsent(error, sent=sent, left=waiting, in_doubt=send.in_doubt)
-                return
-            else:
-                sent += waiting[0]
-                waiting[0] = []
-            if not waiting[0]:
-                waiting.pop(0)
-                send.in_doubt = False
-                if waiting:
-                    send.restart()
-
-    def _attempt(self, batch: list[TaskMessage], send: Send) -> None:
-        """Publish a batch once, and record in `send` how long that took and whether a failure leaves doubt."""
-        # The two clocks differ only by the encoding of a batch, and the first is cheaper to read.
-        clock = time.monotonic if len(batch) == 1 else waiting_clock
-        started_at = clock()
-        channel = None
-        allowed_s = 0.0
-        try:
-            if send.left_s < send.deadline_s:
-                with deadline(max(send.left_s, send.deadline_s * _MIN_ATTEMPT_SHARE)):
-                    channel = self.channel
-                    publish_batch(channel, batch, self._declare_entity)
-            else:  # The connection's own timeouts fit an attempt that has the whole deadline.
-                channel = self.channel
-                publish_batch(channel, batch, self._declare_entity)
-            note_published(batch)
-        except PartlyRejected as refused:
-            if refused.lacks_queue:
-                # Make the next attempt declare the queue again.
-                self.connection.declared_entities.clear()
-            raise
-        except QueueFull:
-            raise
-        except self._retryable_errors as error:
-            was_connected = channel is not None
-            if was_connected and self._may_have_stored(error):
-                send.in_doubt = True
-            if was_connected and not send.failures:
-                # A stale connection must not use up the deadline with the time that was allowed for the size.
-                allowed_s = transfer_time_s(body_bytes(batch))
-            self._drop_failed_connection()
-            raise
-        except self.connection.connection_errors:
-            self._drop_failed_connection()
-            raise
-        finally:
-            send.last_attempt_s = max(clock() - started_at - allowed_s, 0.0)
-            send.left_s -= send.last_attempt_s
-
-    def _may_have_stored(self, error: Exception) -> bool:
-        """Return whether the broker may have stored a batch although the attempt has failed."""
-        if isinstance(error, BrokerUnavailable):
-            return not error.is_refusal
-        # A client library's error can mean that a server's reply was lost.
-        return self._has_server and not isinstance(error, CoordinationError)
-
-    def _wait_before_retry(self, send: Send, error: Exception) -> bool:
-        """Count a failed attempt, and pause before the next one. Return False if there must be none."""
-        send.failures += 1
-        delay_s = send.retry_delay_s()
-        # An attempt at the broker probably takes as long as the last one. One at the store is cut short in time.
-        needed_s = delay_s
-        if not isinstance(error, CoordinationError):
-            needed_s += send.last_attempt_s
-        if not send.may_retry or self._should_stop_retrying(send, needed_s):
-            return False
-        send.pause(delay_s)
-        return True
-
-    def _should_stop_retrying(self, send: Send, needed_s: float) -> bool:
-        max_retries = send.policy.get("max_retries")
-        if max_retries is not None and send.failures > max_retries:
-            return True
-        return not send.has_time_for(needed_s)
-
-    def _reroute_errbacks(self, refused: Sequence[TaskMessage]) -> bool:
-        """Route errbacks around their full queue. Those of a killed task have no slot in which to wait for room."""
-        errbacks = [message for message in refused if (message.once or "").startswith(wire.ERRBACK_ONCE)]
-        if not (errbacks and self._continues_tasks):
-            return False
-        return take_detour(errbacks, self._detour())
-
-    def _all_queues_block_when_full(self, messages: Sequence[TaskMessage]) -> bool:
-        # A retry continues accepted work, so it waits for room instead of being rejected.
-        return all(message.queue in self._blocking or is_retry(message.headers) for message in messages)
-
-    def _declare_entity(self, channel: Any, entity: Any) -> None:
-        declared = channel.connection.client.declared_entities
-        if not (entity.can_cache_declaration and hash(entity) in declared):
-            self.maybe_declare(entity)  # type: ignore[no-untyped-call]
-
-    def _drop_failed_connection(self) -> None:
-        """Drop a failed connection without the closing handshake, which a frozen broker would not answer."""
-        connection = self.connection
-        connection.collect(socket_timeout=0.1)
-        self.revive(connection)  # type: ignore[no-untyped-call]
-
 
 def is_admitted(batch: Sequence[TaskMessage]) -> bool:
     """Return whether the stored messages of one send had already passed flow control, or need not."""
     return any(message.reserved or message.is_dead_letter for message in batch)
-
-
-def _remove_accepted(waiting: list[list[TaskMessage]], refused: PartlyRejected) -> list[TaskMessage]:
-    """Leave only the rejected messages in the first batch, and return the others."""
-    batch = waiting[0]
-    rejected_indexes = set(refused.places)
-    waiting[0] = [batch[index] for index in refused.places]
-    return [message for index, message in enumerate(batch) if index not in rejected_indexes]
-
-
-def _handle_full_queue(
-    fallback: UnsentMessageHandler,
-    error: QueueFull,
-    waiting: list[list[TaskMessage]],
-    queue: str,
-    sent: list[TaskMessage],
-) -> list[TaskMessage]:
-    """Call `UnsentMessageHandler.on_queue_full`.
-
-    Spooled messages will run, so a later error must report them as sent.
-    """
-    remaining = fallback.on_queue_full(error, queue, sent=sent, left=waiting)
-    sent += [message for message in waiting[0] if not queue or message.queue == queue]
-    return remaining
-
-
-def _pool_exhausted_error() -> SendingError:
-    return SendingError(
-        "SEND-026",
-        "every pooled connection to the broker stayed busy",
-        fix="check that the broker and the coordination store are running and reachable, "
-        "or raise Celery's broker_pool_limit",
-    )
-
-
-def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
-    return QueueFull(
-        "SEND-005",
-        f'queue "{queue}" is full: the broker refused {len(refused.places)} messages. They were not sent.',
-        queue=queue,
-        fix="send again later, start more workers, or raise max_length",
-    )

@@ -43,7 +43,7 @@ TASKS = """
 import os, signal, time
 from celery import shared_task
 import celeriac
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 
 def note(name, line):
     with open(name, "a") as file:
@@ -62,7 +62,7 @@ def parent():
     celeriac.call("child", target.s())
     note("finished", "parent")
 
-def publish_batch(channel, messages, declare, publish=publisher.publish_batch):
+def publish_batch(channel, messages, declare, publish=retrying.publish_batch):
     freezes = messages[0].name == "shop.target" and os.environ.pop("FREEZE", None)
     if freezes:
         note("frozen", messages[0].id)
@@ -77,7 +77,7 @@ def publish_batch(channel, messages, declare, publish=publisher.publish_batch):
         os.remove("crash")
         os.killpg(os.getpgrp(), signal.SIGKILL)
 
-publisher.publish_batch = publish_batch
+retrying.publish_batch = publish_batch
 """
 SEND = """
 import os, sys, sqlalchemy, celeriac
@@ -100,7 +100,7 @@ if "spool" in sys.argv:
     from kombu.exceptions import OperationalError
     def refuse(*_):
         raise OperationalError("the broker is away")
-    publisher.publish_batch = refuse
+    retrying.publish_batch = refuse
     target.apply_async(retry=False)
     os._exit(0)  # A worker publishes the record.
 """

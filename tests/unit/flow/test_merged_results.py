@@ -16,7 +16,7 @@ from celeriac import Debounce, NotSent, Policy, Unique, send_many
 from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.merging.claims import UniquenessClaimStore
 from celeriac.plan import Security, Sending, Spool
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import drain_spool, make_stored_message_sender
 from celeriac.security.encryption import new_key
@@ -29,7 +29,7 @@ STORE_DOWN = (
     "store_newest_duplicate_message",
     CoordinationUnavailable("COORD-003", "the store is down"),
 )
-BROKER_DOWN = (publisher, "publish_batch", OperationalError("the broker is down"))
+BROKER_DOWN = (retrying, "publish_batch", OperationalError("the broker is down"))
 POLICIES = {
     "again": Policy(key="key", unique=Unique(on_conflict="again")),
     "replace": Policy(key="key", unique=Unique(on_conflict="replace")),
@@ -39,7 +39,7 @@ POLICIES = {
 
 @pytest.fixture(autouse=True)
 def no_retries_or_draining(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: True)
     monkeypatch.setattr("celeriac.publish.fallback._BYPASS_S", 0.0)
     monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
 

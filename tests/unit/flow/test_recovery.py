@@ -21,7 +21,7 @@ from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.merging.claims import UniquenessClaimStore
 from celeriac.flow.merging.unique import duplicate_rule_from_policy, iter_claims
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 from celeriac.records import LetterFilter
 from faults.failing import failing
 from support.messages import take_all
@@ -153,7 +153,7 @@ def test_a_task_whose_deferral_cannot_be_sent_is_requeued(make_shop: MakeShop) -
 
     shop = make_shop()
     result = shop.task(busy_at_first).delay()
-    with failing(publisher, "publish_batch", ValueError("refused")):
+    with failing(retrying, "publish_batch", ValueError("refused")):
         assert shop.work(result.ready) == ["attempt", "attempt"]
     assert result.state == "SUCCESS"
 

@@ -10,7 +10,7 @@ from celery import group
 from celeriac import Policy, Queue
 from celeriac.errors import QueueFull
 from celeriac.message import wire
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 from celeriac.publish.send import Send
 from celeriac.transports.confirmed import PartlyRejected
 from faults.failing import failing
@@ -98,7 +98,7 @@ def test_a_sender_waits_after_a_rejection_unless_its_queue_rejects(
 ):
     shop = make_shop(queues=three_places(when_full))
     rejection = PartlyRejected([0], "rejected", lacks_queue=lacks_queue)
-    with failing(publisher, "publish_batch", rejection, spared=[1]), patch.object(Send, "pause") as pause:
+    with failing(retrying, "publish_batch", rejection, spared=[1]), patch.object(Send, "pause") as pause:
         if waits:
             shop.a.apply_async(("only",), retries=retries)
         else:

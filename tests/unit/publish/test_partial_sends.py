@@ -17,7 +17,7 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.ordered.lines import OrderedLines
 from celeriac.message import TaskMessage
 from celeriac.plan import Sending, Spool
-from celeriac.publish import publisher, spool
+from celeriac.publish import retrying, spool
 from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import (
     BrokerOutage,
@@ -38,13 +38,13 @@ IDS = tuple("uvwxyz")
 def small_batches_and_no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """Send two tasks in each batch, give up at the first error, and leave the draining to the test."""
     monkeypatch.setattr("celeriac.publish.batching.MAX_BATCH_MESSAGES", 2)
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: True)
     monkeypatch.setattr("celeriac.publish.fallback._BYPASS_S", 3600.0)
     monkeypatch.setattr("celeriac.publish.draining._POLL_INTERVAL_S", 3600.0)
 
 
 def broker_failing(error: Exception = OUTAGE, spared: Container[int] = ()) -> AbstractContextManager[None]:
-    return failing(publisher, "publish_batch", error, spared=spared)
+    return failing(retrying, "publish_batch", error, spared=spared)
 
 
 def large_calls(shop: Shop, ids: tuple[str, ...] = IDS) -> list[Any]:

@@ -12,7 +12,7 @@ import pytest
 from applications.inline_shop import MakeShop
 from celeriac import NotSent
 from celeriac.errors import BrokerUnavailable
-from celeriac.publish import publisher
+from celeriac.publish import retrying
 from celeriac.stores import wal
 from celeriac.transports.sqlite import messages
 from faults.failing import failing
@@ -24,7 +24,7 @@ def test_refused_retry_does_not_prove_that_nothing_was_sent(
     make_shop: MakeShop, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch, loses_reply: bool
 ) -> None:
     redis_server.flush()
-    shop, publish, attempts = make_shop(broker=redis_server.url), publisher.publish_batch, []
+    shop, publish, attempts = make_shop(broker=redis_server.url), retrying.publish_batch, []
 
     def fail(*args: Any) -> None:
         attempts.append(args)
@@ -35,8 +35,8 @@ def test_refused_retry_does_not_prove_that_nothing_was_sent(
             error.is_refusal = True
         raise error
 
-    monkeypatch.setattr(publisher, "publish_batch", fail)
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: len(attempts) == 2)
+    monkeypatch.setattr(retrying, "publish_batch", fail)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: len(attempts) == 2)
     with pytest.raises(NotSent) as raised:
         shop.a.apply_async(task_id="order")
     assert len(attempts) == 2
@@ -48,7 +48,7 @@ def test_task_whose_disk_sync_has_failed_is_in_doubt(
     make_shop: MakeShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = make_shop(broker=f"sqlite:///{tmp_path}/broker.db")
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: True)
     with (
         failing(wal, "_sync_file", OSError(errno.EIO, "Input/output error")),
         pytest.raises(NotSent) as raised,
@@ -62,7 +62,7 @@ def test_disk_error_before_the_commit_has_sent_nothing(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = make_shop()
-    monkeypatch.setattr(publisher.Publisher, "_should_stop_retrying", lambda *_: True)
+    monkeypatch.setattr(retrying.RetryingProducer, "_should_stop_retrying", lambda *_: True)
     error = sqlite3.OperationalError("disk I/O error")
     with failing(messages, "insert_message", error, loses_reply=True), pytest.raises(NotSent) as raised:
         shop.a.delay()
