@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.exceptions import SoftTimeLimitExceeded
-from kombu.entity import Exchange, maybe_delivery_mode
 from kombu.messaging import Producer
 
 from celeriac.compat.kombu import PublishRelay, is_wrapped
@@ -47,6 +46,7 @@ from celeriac.publish.fallback import (
     is_in_outbox_block,
     unplaced_error,
 )
+from celeriac.publish.kombu_arguments import channel_arguments, complete_properties, resolve_exchange
 from celeriac.publish.large_calls import serialize_or_store
 from celeriac.publish.naming import name_call
 from celeriac.publish.retrying import RetryingProducer
@@ -64,8 +64,6 @@ if TYPE_CHECKING:
 
 #: The publisher that is collecting a batch in the current context.
 COLLECTING: ContextVar[Publisher | None] = ContextVar("celeriac-collecting", default=None)
-#: The default publish options. They are shared, because a large batch would otherwise hold a copy for each message.
-_DEFAULT_PUBLISH_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
 _KEYS_PER_REQUEST = 1000
 
 
@@ -141,8 +139,6 @@ class Publisher(RetryingProducer):
         self._open_batch: Any = None
         self._nested_uses = 0
         self._collecting_thread_id = 0
-        default_exchange: Any = self.exchange
-        self._default_mode = default_exchange.delivery_mode
 
     def publish(self, *args: Any, **options: Any) -> None:
         """Publish a message. If a library such as Sentry has wrapped kombu's method, the wrapper sees the call."""
@@ -156,7 +152,7 @@ class Publisher(RetryingProducer):
         relay: Any = PublishRelay(self, partial(self._publish_message, **own))
         relay.publish(*args, **options)
 
-    def _publish_message(  # noqa: PLR0912, PLR0915 - every task is sent through it, so it avoids further calls
+    def _publish_message(
         self,
         body: Any,
         routing_key: str | None = None,
@@ -185,62 +181,53 @@ class Publisher(RetryingProducer):
         `chord` is the body of the chord whose header includes the task. `done` is called once the broker has
         accepted the message, or its whole batch.
         """
-        exchange = exchange or self.exchange
-        if isinstance(exchange, Exchange):
-            mode = delivery_mode or exchange.delivery_mode
-            exchange = exchange.name
-        else:
-            mode = delivery_mode or self._default_mode
-        if type(mode) is not int or not mode:
-            mode = maybe_delivery_mode(mode)
-        properties["delivery_mode"] = mode
-        if expiration is not None:
-            properties["expiration"] = str(int(expiration * 1000))
-        reply_to = properties.get("reply_to")
-        if reply_to is not None and not isinstance(reply_to, str):
-            properties["reply_to"] = reply_to.name
-        arguments = _DEFAULT_PUBLISH_ARGUMENTS
-        if mandatory or immediate:
-            arguments = {"mandatory": mandatory, "immediate": immediate}
-        if timeout is not None or confirm_timeout is not None:
-            arguments = {**arguments, "timeout": timeout, "confirm_timeout": confirm_timeout}
+        exchange, delivery_mode = resolve_exchange(exchange, delivery_mode, self.exchange)
+        complete_properties(properties, delivery_mode, expiration)
+        arguments = channel_arguments(mandatory, immediate, timeout, confirm_timeout)
         if headers is None:
             headers = {}
         if routing_key is None:
             routing_key = self.routing_key
         if compression is None:
             compression = self.compression
-
         message = TaskMessage(
             body, content_type, content_encoding, headers, properties, priority,
             exchange, routing_key, declare or (), arguments, chord, done,
         )  # fmt: skip
         name_call(message, may_be_stored_twice=self._may_store_twice)
+
+        is_limited = self.admission is not None and wire.has_limit_key(headers)
         collection = self._collection
-        is_limited = self.admission is not None and wire.has_limit_key(message.headers)
+        if collection is not None and is_limited:
+            self._collect_limited(collection, message, serializer, compression)
         # A control command must not wait for the end of a batch, because its caller may be waiting for a reply.
-        if collection is not None and (is_limited or message.is_task):
-            if is_limited:
-                self._collect_limited(collection, message, serializer, compression)
-                return
-            if message.headers.get("eta") or message.headers.get("expires"):
-                with collection.preparing_task() as send:
-                    self._stamp_clock(message, send)
-            self.encode_message(message, serializer, compression)
-            collection.messages.append(message)
-            return
-        if self._collected_events is not None and not message.is_task:
+        elif collection is not None and message.is_task:
+            self._collect_plain(collection, message, serializer, compression)
+        elif self._collected_events is not None and not message.is_task:
             self.encode_message(message, serializer, compression)
             self._collected_events.append(message)
-            return
+        elif is_limited:
+            self._send_limited(message, self._take_send(retry, retry_policy), serializer, compression)
+        else:
+            self._send_plain(message, self._take_send(retry, retry_policy), serializer, compression)
 
+    def begin_send(self) -> Send:
+        """Return the next send, so that a request before its `publish` counts against its deadline."""
+        if self.begun_send is None:
+            self.begun_send = Send(self.deadline_s)
+        return self.begun_send
+
+    def _take_send(self, may_retry: bool, policy: dict[str, Any] | None) -> Send:
         send = self.begun_send or Send(self.deadline_s)
         self.begun_send = None
-        send.may_retry = retry
-        send.policy = retry_policy or {}
-        if is_limited:
-            self._send_limited(message, send, serializer, compression)
-            return
+        send.may_retry = may_retry
+        send.policy = policy or {}
+        return send
+
+    def _send_plain(
+        self, message: TaskMessage, send: Send, serializer: str | None, compression: str | None
+    ) -> None:
+        """Encode and send a message that has no flow control of its own."""
         if message.headers.get("eta") or message.headers.get("expires"):
             self._stamp_clock(message, send)
         self.encode_message(message, serializer, compression)
@@ -248,14 +235,18 @@ class Publisher(RetryingProducer):
             self.send([message], send)
         else:
             self.publish_batches_with_retries([[message]], send)
-        if done is not None:
-            done()
+        if message.done is not None:
+            message.done()
 
-    def begin_send(self) -> Send:
-        """Return the next send, so that a request before its `publish` counts against its deadline."""
-        if self.begun_send is None:
-            self.begun_send = Send(self.deadline_s)
-        return self.begun_send
+    def _collect_plain(
+        self, collection: _Collection, message: TaskMessage, serializer: str | None, compression: str | None
+    ) -> None:
+        """Like `_send_plain`, for a task that is sent when its batch ends."""
+        if message.headers.get("eta") or message.headers.get("expires"):
+            with collection.preparing_task() as send:
+                self._stamp_clock(message, send)
+        self.encode_message(message, serializer, compression)
+        collection.messages.append(message)
 
     def _send_limited(
         self, message: TaskMessage, send: Send, serializer: str | None, compression: str | None
@@ -420,9 +411,7 @@ class Publisher(RetryingProducer):
         if self._collection is not None:
             yield
             return
-        send = self.begin_send()
-        self.begun_send = None
-        send.policy = policy or {}
+        send = self._take_send(may_retry=True, policy=policy)
         collection = _Collection(send, send.left_s)
         self._collecting_thread_id = get_ident()
         self._collection = collection
