@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 from datetime import date
 
@@ -10,12 +11,15 @@ import pytest
 from celery import chord, group
 
 import celeriac
+from applications.console import record
 from applications.shop import Shop
 from celeriac import Operator, Policy
 from celeriac.control.actions.steps import step_rows
 from celeriac.control.explaining.why import explain
 from celeriac.errors import CallError, StepError
-from celeriac.plan import Payloads, Security
+from celeriac.message.description import TaskDescription
+from celeriac.plan import Payloads, Records, Security
+from celeriac.records import Description, EventDetail, Run, RunEvent
 from celeriac.security.encryption import new_key
 
 pytestmark = pytest.mark.full(on=["cluster", "postgres"])
@@ -161,6 +165,43 @@ def test_progress_of_a_chord_and_of_a_saved_group(shop, load):
     shop.deliver()
     assert counts(shop, members.id) == (150, 1, 0, 149)
     assert "1 of 150 tasks have ended" in explain(shop.plan, shop.app, members.id).sentence
+
+
+def recorded(task_id, state, detail=None, **description):
+    now = time.time()
+    events = (RunEvent(now, state, detail=detail),)
+    return Run(
+        task_id=task_id, history=events, description=Description(True, now, "load", "default", **description)
+    )
+
+
+def test_history_counts_a_whole_group_that_the_graph_cuts(tmp_path, monkeypatch):
+    monkeypatch.setattr("celeriac.control.listing.workflows.MAX_RUNS", 3)
+    with closing(Shop(tmp_path, "sqlite:///coordination.db", records=Records())) as shop:
+        states = ["succeeded"] * 4 + ["failed", "running"]
+        record(shop.plan, *(recorded(f"row-{n}", state, group_id="rows") for n, state in enumerate(states)))
+        progress = Operator(shop.app).progress("rows")
+        assert (progress.states, progress.is_exact) == ({"succeeded": 4, "failed": 1, "running": 1}, False)
+        assert explain(shop.plan, shop.app, "rows").verdict == "waiting"
+
+
+def test_history_counts_the_children_of_a_task_that_has_ended(tmp_path):
+    def child(task_id, state, caller):
+        return recorded(task_id, state, EventDetail(facts=TaskDescription(caller=caller)), root_id="job")
+
+    with closing(Shop(tmp_path, "sqlite:///coordination.db", records=Records())) as shop:
+        record(shop.plan, recorded("job", "returned", EventDetail(cause="checkpoint-call")))
+        record(
+            shop.plan, recorded("job", "succeeded"), recorded("sent with delay", "succeeded", root_id="job")
+        )
+        record(
+            shop.plan,
+            child("a", "succeeded", "job"),
+            child("b", "failed", "job"),
+            child("c", "failed", "job-2"),
+        )
+        progress = Operator(shop.app).progress("job")
+        assert progress.states == {"succeeded": 1, "failed": 1}
 
 
 @pytest.mark.parametrize("protection", ["plain", "encrypted", "stored", "pickled"])

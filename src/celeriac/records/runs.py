@@ -267,7 +267,7 @@ class RunStore(RecordsDatabase):
         """Count the matching runs by state, exactly and at one moment."""
         query = select(runs.c.state, func.count()).where(run_filter_to_sql(wanted, self._dialect))
         with self._read_connection() as connection:
-            return dict(connection.execute(query.group_by(runs.c.state)).tuples().all())
+            return {row[0]: row[1] for row in connection.execute(query.group_by(runs.c.state))}
 
     def recorded_states(self, task_ids: Sequence[str]) -> dict[str, str]:
         """Return the state of each of these tasks that has been recorded."""

@@ -20,6 +20,7 @@ from celeriac.doctor.readings.host import BeatProcess
 from celeriac.doctor.rules import waiting
 from celeriac.errors import AppError
 from celeriac.flow import SharedBreaker
+from celeriac.flow.throttling.breaker import BreakerUser
 from celeriac.plan import Breaker, Outbox, Policy, Pool, Queue, Schedule, Sending, Spool, check
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.schedule.leadership import beat_lease_name
@@ -186,6 +187,25 @@ def test_open_breaker_is_reported_until_it_has_cooled_down(system, monkeypatch):
     now = time.time()
     monkeypatch.setattr("celeriac.doctor.readings.snapshot.time.time", lambda: now + 600)
     assert shop.found("breaker-open") == []
+
+
+def test_open_keys_and_breakers_in_code_are_counted_without_their_names(system):
+    hooks = Breaker(name="hooks", failures=1, per_key=True)
+    shop = system(**ONE, tasks={"shop.*": Policy(key="customer", breaker=hooks)})
+    with closing(open_coordination(shop.plan.coordination, shop.plan.folder)) as store:
+        for breaker in (
+            SharedBreaker(hooks, store, key="acme"),
+            SharedBreaker(hooks, store, key="bolt"),
+            SharedBreaker(Breaker(name="notify-acme", failures=1), store),
+            SharedBreaker(Breaker(name="theirs", failures=1), store, user=BreakerUser("another project")),
+        ):
+            breaker.record_failure(breaker.admit_call())
+    found = shop.found("breaker-open")
+    assert {(it.level, it.affected, it.unit) for it in found} == {
+        ("advice", 2, "key"),
+        ("advice", 1, "breaker"),
+    }
+    assert "acme" not in repr(found)
 
 
 def test_old_tasks_in_the_spool_are_reported(system, monkeypatch):

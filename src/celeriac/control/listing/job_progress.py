@@ -77,9 +77,9 @@ def read_job_progress(plan: Plan, app: Celery, job_id: str) -> JobProgress | Non
     """
     if checkpoints := read_checkpoints(plan, [job_id]).get(job_id):
         return count_children(plan, app, job_id, checkpoints)[0]
+    if progress := count_past_children(plan, job_id):
+        return progress
     with closing(History(plan)) as history:
-        if counts := _count_recorded_children(history, job_id):
-            return _summarize(counts, is_exact=False)
         if task_ids := _list_canvas_tasks(app, job_id):
             return _summarize(_count_listed(history, _read_result_ends(app, task_ids)), is_exact=True)
         workflow = read_workflow(plan, lambda: app, history, job_id) if history.is_recording_enabled else None
@@ -119,6 +119,13 @@ def count_children(
     return progress, msgspec.structs.replace(checkpoints, steps=tuple(steps))
 
 
+def count_past_children(plan: Plan, task_id: str) -> JobProgress | None:
+    """Count the recorded children of a task that has no checkpoints any more. Raises `RecordsError`."""
+    with closing(History(plan)) as history:
+        counts = _count_recorded_children(history, task_id)
+    return _summarize(counts, is_exact=False) if counts else None
+
+
 def _count_call(app: Celery, history: History, step: StepProgress) -> Counter[str]:
     if step.awaited_key is None or not step.children:
         return Counter()
@@ -151,8 +158,8 @@ def _has_call_in_loop(checkpoints: Progress) -> bool:
 
 
 def _count_recorded_children(history: History, task_id: str) -> dict[str, int]:
-    run = history.get(task_id)
-    if run is None:
+    run = history.get(task_id) if history.is_recording_enabled else None
+    if run is None or not any(event.suspension == "call" for event in run.run.history):
         return {}
     return history.count_states(RunFilter(root_id=run.run.description.root_id or task_id, caller=task_id))
 
