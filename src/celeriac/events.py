@@ -341,6 +341,14 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "task {task} was called as {called_as}, so its policy's {keys} cannot apply. To apply all of it, {fix}.",
     ),
+    "map.progress_unsent": (
+        logging.WARNING,
+        "the map {task_id} of {task} waits in its slot, because no message can carry its values: {problem}.",
+    ),
+    "flow.outcome_uncleared": (
+        logging.WARNING,
+        "cannot clear any earlier outcome of task {task_id}, so a task sent with after= may not wait for it: {error}",
+    ),
     "purge.order_unknown": (
         logging.WARNING,
         "cannot read which tasks are ordered, so a key whose call is purged needs `celeriac skip`: {error}",

@@ -15,12 +15,14 @@ from kombu.serialization import dumps, loads, prepare_accept_content, registry
 
 from celeriac.compat.celery import EncodedBody
 from celeriac.errors import PayloadError
+from celeriac.events import emit
 from celeriac.message import TaskMessage, stubs
 from celeriac.message.codec import ForwardedBody, body_to_bytes
 from celeriac.payloads.store import (
     Note,
     Reference,
     is_in_worker_task,
+    is_sole_owner,
     payload_store_of,
     require_payload_store,
 )
@@ -92,6 +94,16 @@ def load_call_briefly(
     """Like `load_call`, for a caller that has something better to do than to wait until the sending deadline."""
     with deadline(_RETRY_FOR_S):
         return load_call(app, message, waits=waits, note=note)
+
+
+def release_call(app: Any, message: TaskMessage) -> None:
+    """Let the sweeper delete the stored body of a message, because the task continues with another one."""
+    try:
+        name = Reference.parse(message.payload_reference).name
+        if is_sole_owner(message.id, name):
+            require_payload_store(app).write_note(name, Note("call", message.id, state="ended"))
+    except Exception as error:  # Each store has its own errors, which only delay the deletion.
+        emit("payloads", "payloads.not_released", task_id=message.id[:80], error=str(error))
 
 
 def not_loaded(error: Exception) -> dict[str, str]:

@@ -34,33 +34,17 @@ def apply_with_retries(task: Any, args: Any = None, kwargs: Any = None, *more: A
             retries = call.options.get("retries", 1)
             if retries > MAX_EAGER_RETRIES:
                 raise
-            report_retry(task, retry, args, kwargs)
+            _report_retry(task, retry, args, kwargs)
         args = call.args
         kwargs = call.kwargs
         more = ()
         options = {**call.options, "retries": retries}
 
 
-def report_retry(task: Any, retry: Retry, args: Any, kwargs: Any) -> None:
+def _report_retry(task: Any, retry: Retry, args: Any, kwargs: Any) -> None:
     """Call `on_retry`, send `task_retry` and log. The tracer skips those if it raises an eager run's `Retry`."""
     call: Any = retry.sig
     request = Context(call.options, id=call.id, task=task.name, args=args or (), kwargs=kwargs or {})
     request.update(retries=call.options.get("retries", 1) - 1, is_eager=True, called_directly=False)
     report = TraceInfo(states.RETRY, retry).handle_error_state
     call_as_task(task, request, partial(report, task, request, eager=True, call_errbacks=False))
-
-
-def report_failure(task: Any, error: Exception, args: Any, kwargs: Any, options: dict[str, Any]) -> None:
-    """Call `on_failure` and `after_return`, send `task_failure` and log, for an eager run that has raised its error.
-
-    Args:
-        options: The run's options, including its `task_id`.
-    """
-    request = Context(options, id=options["task_id"], task=task.name, args=args, kwargs=kwargs)
-    request.update(is_eager=True, called_directly=False)
-
-    def report() -> None:
-        TraceInfo(states.FAILURE, error).handle_error_state(task, request, eager=True, call_errbacks=False)
-        task.after_return(states.FAILURE, error, request.id, args, kwargs, None)
-
-    call_as_task(task, request, report)

@@ -22,6 +22,7 @@ from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ForwardedBody, forwarded_properties
 from celeriac.message.received import update_nested_copy
+from celeriac.payloads.calls import release_call
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import CallMerged
 from celeriac.runtime import flow_of
@@ -35,6 +36,8 @@ _CELERY_HEADERS = (
 )
 #: The request field with the `EncodedBody` that was received, once the real one has been loaded from the payload store.
 STUB_FIELD = "celeriac_stub"
+#: The request field that is set once its body has been replaced, so that a stored one is no longer needed.
+_REPLACED_FIELD = "celeriac_is_body_replaced"
 CANVAS_FIELDS = ("callbacks", "errbacks", "chain", "chord")
 #: The fields of a `task-sent` event, and the headers that they come from.
 _EVENT_FIELDS = {"uuid": "id", "name": "task", "args": "argsrepr", "kwargs": "kwargsrepr"} | {
@@ -82,6 +85,8 @@ def forward(task: BoundTask, message: TaskMessage, wait_s: float) -> None:
     }
     with app.producer_or_acquire() as producer, suppress(CallMerged):
         app.amqp.send_task_message(producer, task.name, outgoing, **options)
+    if _REPLACED_FIELD in fields and message.payload_reference is not None:
+        release_call(app, message)
 
 
 def carry_revocation(task: BoundTask, message: TaskMessage, task_id: str) -> None:
@@ -146,6 +151,14 @@ def _route(task: BoundTask, body: ForwardedBody) -> Options:
     known = {name: delivery.get(name) for name in ("exchange", "routing_key")}
     route: Options = task.app.amqp.router.route(known, task.name, body[0], body[1], task)
     return route
+
+
+def replace_body(task: BoundTask, encoded: EncodedBody) -> None:
+    """Make `forward` publish another body than the one that the running task has received."""
+    fields = vars(task.request)
+    fields.pop(STUB_FIELD, None)
+    fields[BODY_FIELD] = encoded
+    fields[_REPLACED_FIELD] = True
 
 
 def _received_body(task: BoundTask) -> ForwardedBody:

@@ -1,45 +1,55 @@
-"""Applies a task's limits and retries to the items of `map`, `starmap` and `chunks`.
+"""Celery's `map` and `starmap`, whose items obey the limits and retries of their task.
 
-Celery sends all items as one built-in task, which calls the mapped task as a plain function. If that task has limits
-or retries, each item runs inline with `apply()` instead. The items still run one after another in one slot, and a
-permanent failure still ends the others. An item has no message of its own, so it waits in place.
+Celery sends all items as one built-in task, which calls the mapped task as a function. An item therefore has no
+message that could wait. If it must wait, the map is deferred with its `Progress`, and later continues at that item.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from random import uniform
 from typing import Any
-from uuid import uuid4
 
-from celery import Celery, states
-from celery.exceptions import Retry
+from celery import Celery
+from celery.exceptions import Retry, TaskPredicate
 
 from celeriac.errors import NotNow
-from celeriac.flow.identity import policy_has_flow_control
-from celeriac.message.received import foreign_headers, received_headers
+from celeriac.events import emit
+from celeriac.flow.exceptions import Blocked, deferral_in
 from celeriac.message.task import epoch_seconds
 from celeriac.protocols import Args, BoundTask
+from celeriac.steps.runs.interruptions import Interruption
+from celeriac.steps.runs.mapped import item_scope, keep_output_of_items
+from celeriac.steps.runs.task_run import CURRENT_RUN, TaskRun, time_limits_of
+from celeriac.system.clock import SYSTEM
+from celeriac.system.pool_process import SLOT
 from celeriac.tasks.cancelling import raise_if_cancelled
-from celeriac.tasks.eager import report_failure, report_retry
-from celeriac.tasks.stages import policy_of
+from celeriac.tasks.map_items import Item, has_item_policy
+from celeriac.tasks.map_progress import Progress, attach_progress, received_progress
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
 #: The keys of a policy that need a message for each call.
 _MESSAGE_KEYS = ("ordered", "unique", "debounce", "batch", "time_limit", "soft_time_limit", "expires")
-#: The shortest wait for a pause or a breaker. A task with a message of its own would be woken instead.
-_RECHECK = timedelta(seconds=1)
+#: For how long after its delivery a map may wait in its slot, and the most that this may be of its time limit.
+_WAIT_IN_SLOT_S = 1.0
+_SHARE_OF_TIME_LIMIT = 0.1
+#: Nothing wakes a map when a permit is free or a pause has ended, so it asks again at growing intervals.
+_FIRST_RECHECK_S = 0.2
+_LONGEST_RECHECK_S = 5.0
+_CANCEL_CHECK_S = 1.0
 
 
 def register_map_tasks(app: Celery) -> None:
     """Replace Celery's built-in tasks for `map` and `starmap`. `chunks` is a group of the latter."""
 
     def xmap(task: Any, it: Iterable[Any]) -> list[Any]:
-        return _run_items(app.tasks["celery.map"], task, ((item,) for item in it))
+        return _run_map(app.tasks["celery.map"], task, [(item,) for item in it])
 
     def xstarmap(task: Any, it: Iterable[Args]) -> list[Any]:
-        return _run_items(app.tasks["celery.starmap"], task, it)
+        return _run_map(app.tasks["celery.starmap"], task, list(it))
 
     for name, function in (("celery.map", xmap), ("celery.starmap", xstarmap)):
         if type(app.tasks.get(name)).__module__ == "celery.app.builtins":
@@ -47,72 +57,145 @@ def register_map_tasks(app: Celery) -> None:
             app.task(name=name, shared=False, lazy=False)(function)
 
 
-def _run_items(outer: Any, signature: Any, items: Iterable[Args]) -> list[Any]:
+def _run_map(outer: Any, signature: Any, items: Sequence[Args]) -> list[Any]:
     task = outer.app.signature(signature).type
-    if outer.request.called_directly or outer.request.is_eager:
+    run = CURRENT_RUN.get()
+    if run is None or outer.request.called_directly or outer.request.is_eager:
         return [task(*item) for item in items]
     warn_of_unapplied_policy(
         task, _MESSAGE_KEYS, called_as="an item of map, starmap or chunks", fix="send the items as a group"
     )
-    policy = policy_of(task)
-    # The function of a batch task takes a list, so each of its items is a whole batch.
-    if policy.batch is not None or not (policy.retry or policy_has_flow_control(policy)):
-        return [task(*item) for item in items]
-    headers = foreign_headers(received_headers(outer.request))
-    values: list[Any] = []
-    for item in items:
-        values.append(_run_item(task, item, headers, is_first=not values))
-    return values
+    return _MapDelivery(run, task, items).run_items()
 
 
-def _run_item(task: Any, args: Args, headers: dict[str, Any], *, is_first: bool) -> Any:
-    """Run one item until it has succeeded or has failed permanently.
+class _MapDelivery:
+    """One delivery of a map, which runs items until one of them must wait."""
 
-    Raises:
-        NotNow: If the first item must wait for long. Deferring all items then frees the slot and repeats nothing.
-    """
-    kwargs: dict[str, Any] = {}
-    options: dict[str, Any] = {"task_id": str(uuid4()), "headers": dict(headers)}
-    while True:
-        try:
-            result = task.apply(args, kwargs, **options, throw=True)
-        except NotNow as refusal:
-            wait = max(refusal.wait, _RECHECK)
-            if is_first and "retries" not in options:
-                raise _deferral_of_all_items(task, refusal, wait) from refusal
-            _wait(wait.total_seconds())
-        except Retry as retry:
-            call: Any = retry.sig
-            if call is None or call.task != task.name:
+    def __init__(self, run: TaskRun, task: BoundTask, items: Sequence[Args]) -> None:
+        self._run = run
+        self._task = task
+        self._items = items
+        self._progress = received_progress(run) or Progress()
+        self._started_at_attempt = self._progress.attempt
+        self._has_policy = has_item_policy(task)
+        self._has_waited = False
+        #: False once the progress has turned out not to fit in a message.
+        self._is_portable = True
+        time_limit_s = min(map(float, filter(None, time_limits_of(run))), default=math.inf)
+        patience_s = min(_WAIT_IN_SLOT_S, time_limit_s * _SHARE_OF_TIME_LIMIT)
+        self._leaves_slot_at = run.started_at + patience_s
+
+    def run_items(self) -> list[Any]:
+        """Return the values of all items.
+
+        Raises:
+            NotNow: If the map must continue in another message.
+        """
+        progress = self._progress
+        while progress.position < len(self._items):
+            self._leave_slot_if_due()
+            try:
+                progress.finish_item(self._call_next_item())
+            except Interruption:
+                if self._run.steps is not None and isinstance(self._run.steps.session.stop, NotNow):
+                    self._carry_progress()
                 raise
-            report_retry(task, retry, args, kwargs)
-            _wait(_delay_s(retry))
-            args = call.args
-            kwargs = call.kwargs
-            options = call.options
-        except Exception as error:
-            report_failure(task, error, args, kwargs, options)
-            raise
-        else:
-            if result.state != states.SUCCESS:
-                raise result.result  # `Ignore` and `Reject` end all items, as they do in Celery.
-            return result.result
+            except Exception as error:
+                deferral = self._deferral_for(error)
+                if deferral is None:
+                    self._name_failed_item(error)
+                    raise
+                if self._carry_progress() or not self._has_policy:
+                    raise deferral  # noqa: B904 - it may be the error itself
+                _sleep_outside_time_limits(deferral.wait.total_seconds())
+        return progress.values
+
+    def _call_next_item(self) -> object:
+        progress = self._progress
+        args = self._items[progress.position]
+        if not self._has_policy:
+            function: Any = self._task
+            return function(*args)
+        with item_scope(self._run, progress.position):
+            return Item(self._run, self._task, progress, args).call(self._wait_in_slot)
+
+    def _wait_in_slot(self, refusal: NotNow) -> bool:
+        """Sleep if a wait ends so soon after the delivery that deferring is not worth it. Return whether it does."""
+        wait_s = refusal.wait.total_seconds()
+        is_simulated = SYSTEM.skip is not None
+        if is_simulated or not wait_s or time.monotonic() + wait_s > self._leaves_slot_at:
+            return False
+        self._has_waited = True
+        time.sleep(wait_s)
+        return True
+
+    def _leave_slot_if_due(self) -> None:
+        """Keep the waits in the slot from adding to the run time of the later items."""
+        if self._has_waited and time.monotonic() > self._leaves_slot_at and self._carry_progress():
+            raise self._new_deferral("has waited in the slot", timedelta())
+
+    def _deferral_for(self, error: Exception) -> NotNow | None:
+        """Return the wait that an item's exception asks for, or None if the exception ends the map."""
+        progress = self._progress
+        if isinstance(error, Retry) and self._has_policy and _is_retry_of(self._task, error):
+            progress.retry_item(error.sig)
+            return self._new_deferral("is waiting for its retry", timedelta(seconds=max(_delay_s(error), 0)))
+        refusal = deferral_in(error)
+        if isinstance(refusal, Blocked) and not refusal.wait:
+            longest_s = min(_FIRST_RECHECK_S * 2**progress.rechecks, _LONGEST_RECHECK_S)
+            if longest_s < _LONGEST_RECHECK_S:
+                progress.rechecks += 1
+            refusal.wait = timedelta(seconds=uniform(longest_s / 2, longest_s))  # noqa: S311 - jitter
+        return refusal
+
+    def _new_deferral(self, what: str, wait: timedelta) -> NotNow:
+        explanation = f"{self._describe_item()} {what}."
+        return NotNow("FLOW-092", explanation, wait=wait, fix="no action is needed; the map continues there")
+
+    def _name_failed_item(self, error: Exception) -> None:
+        """Add the item to the traceback, which the dead letter keeps."""
+        if not isinstance(error, TaskPredicate):
+            error.add_note(f"The map has failed at {self._describe_item()}. The later items have not run.")
+
+    def _describe_item(self) -> str:
+        position = self._progress.position
+        return f"item {position + 1} of {len(self._items)} ({self._task.name} with it[{position}])"
+
+    def _carry_progress(self) -> bool:
+        """Make the map's next message continue at the current item, and return whether it will."""
+        run = self._run
+        # Such items share the names of their steps and the places of their output, so they must all run again.
+        if not self._has_policy and (run.steps or run.output):
+            return False
+        if not self._is_portable:
+            return False
+        keep_output_of_items(run, self._progress.position)
+        problem = attach_progress(run, self._progress)
+        if problem is None or self._progress.attempt == self._started_at_attempt:
+            return True
+        self._is_portable = False
+        emit("tasks", "map.progress_unsent", task=self._task.name, task_id=run.request.id, problem=problem)
+        return False
 
 
-def _deferral_of_all_items(task: BoundTask, refusal: NotNow, wait: timedelta) -> NotNow:
-    explanation = f"Its items of {task.name} cannot run yet: {refusal.message}"
-    return NotNow(refusal.code, explanation, wait=wait, fix=refusal.fix)
+def _is_retry_of(task: BoundTask, retry: Retry) -> bool:
+    call: Any = retry.sig
+    return call is not None and call.task == task.name
 
 
 def _delay_s(retry: Retry) -> float:
-    if isinstance(retry.when, int | float):
-        return retry.when
+    if retry.when is None or isinstance(retry.when, int | float):
+        return retry.when or 0
     return epoch_seconds(retry.when) - time.time()
 
 
-def _wait(delay_s: float) -> None:
-    """Sleep, but stop if the items are cancelled on an executor that cannot interrupt them."""
-    ends_at = time.monotonic() + delay_s
-    while (left_s := ends_at - time.monotonic()) > 0:
-        time.sleep(min(left_s, _RECHECK.total_seconds()))
-        raise_if_cancelled()
+def _sleep_outside_time_limits(delay_s: float) -> None:
+    """Sleep, but stop if the map is cancelled on an executor that cannot interrupt it."""
+    if SYSTEM.skip is not None:
+        SYSTEM.skip(delay_s)
+        return
+    with SLOT.before_time_limits():
+        while delay_s > 0:
+            time.sleep(min(delay_s, _CANCEL_CHECK_S))
+            delay_s -= _CANCEL_CHECK_S
+            raise_if_cancelled()

@@ -245,7 +245,7 @@ EXEMPTIONS = {
             ("dead_letter", "results"),
             Outcome.IGNORED,
             "The result and the dead letter are those of Celery's own task, which runs the items. An item that "
-            "fails permanently ends that task, so the later items do not run.",
+            "fails permanently [ends that task](flow-control.md#items-of-a-map), so the later items do not run.",
         ),
     ),
 }

@@ -30,6 +30,7 @@ NOT_PATCHES = {
     ("executors/stopping.py", "is_interrupting"),
     ("schedule/planned.py", "nowfun"),
     ("security/guard.py", "signature"),
+    ("tasks/mapping.py", "wait"),
     ("worker/request.py", "on_success"),
 }
 

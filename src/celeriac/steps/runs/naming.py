@@ -19,10 +19,8 @@ class Names:
 
     def full_name(self, name: str) -> str:
         """Return the name under which a step of the caller is stored. Inside an item, it has that item's prefix."""
-        return (
-            next((scope.prefix for scope in enclosing_scopes(self._session) if scope.kind == "item"), "")
-            + name
-        )
+        items = (scope for scope in enclosing_scopes(self._session) if scope.kind in ("item", "mapped"))
+        return next((item.prefix for item in items), "") + name
 
     def key(self, name: str) -> str:
         """Return the idempotency key for a name in the caller's scope."""

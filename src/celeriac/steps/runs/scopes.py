@@ -27,7 +27,8 @@ class Scope(msgspec.Struct, eq=False):
     """A step that is running, or the current item of a loop.
 
     Attributes:
-        kind: An "item" belongs to `for_each` or `for_each_page`, and an "iteration" to `each`.
+        kind: An "item" belongs to `for_each` or `for_each_page`, and an "iteration" to `each`. A "mapped" scope is
+            an item of `map`, `starmap` or `chunks`, whose steps stay until the task ends.
         name: The full name of the step or the loop.
         item: A number that identifies the item in every run.
         body: The application's function that runs in it.
@@ -44,7 +45,7 @@ class Scope(msgspec.Struct, eq=False):
 
     owner: object
     parent: Scope | None
-    kind: Literal["step", "item", "iteration"]
+    kind: Literal["step", "item", "iteration", "mapped"]
     name: str
     item: int = 0
     body: Callable[..., object] | None = None
@@ -64,6 +65,8 @@ class Scope(msgspec.Struct, eq=False):
     @property
     def prefix(self) -> str:
         """What precedes the names inside the item."""
+        if self.kind == "mapped":
+            return f"{self.name}[{self.item}]/"
         return f"{self.name}[{self.item:x}]/"
 
 

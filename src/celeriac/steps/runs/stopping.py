@@ -61,7 +61,7 @@ class Stopper:
         await self._stop_if_asked(mode, self._requested_suspension())
         await self.unwind_if_cancelled(mode)
         # A step that is running may finish the steps inside it, but nothing else begins.
-        scopes = self._session.scopes()
+        scopes = [scope for scope in self._session.scopes() if scope.kind != "mapped"]
         may_continue = len(scopes) > 1 and not any(scope.kind == "item" for scope in scopes)
         if self.is_ending and not (may_continue or any(scope.is_compensation for scope in scopes)):
             raise Interruption("the task has ended")

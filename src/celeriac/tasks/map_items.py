@@ -1,0 +1,167 @@
+"""One attempt at an item of a map: a function call, within its task's limits and with its task's retries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import wraps
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from celery.exceptions import TaskPredicate
+
+from celeriac.errors import NotNow
+from celeriac.flow import FlowControl
+from celeriac.flow.exceptions import deferral_in
+from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
+from celeriac.flow.throttling.costs import costs_of_call
+from celeriac.hooks import run_from_request
+from celeriac.message import TaskMessage, wire
+from celeriac.message.received import foreign_headers, received_headers, received_message, running_message
+from celeriac.protocols import Args, BoundTask, Kwargs
+from celeriac.runtime import runtime_of
+from celeriac.steps.runs.task_run import TaskRun
+from celeriac.tasks.backoff import retry_if_policy_allows
+from celeriac.tasks.map_progress import Progress
+from celeriac.tasks.stages import policy_of
+
+_ITEM_FIELD = "celeriac_is_item"
+_RETRY_MARKER = "celeriac_retries_items"
+
+
+def has_item_policy(task: BoundTask) -> bool:
+    """Return whether a task has limits or retries that apply to the items of a map."""
+    policy = policy_of(task)
+    # The function of a batch task takes a list, so each of its items is a whole batch.
+    return policy.batch is None and bool(policy.retry or policy_has_flow_control(policy))
+
+
+class Item:
+    """The next item of a running map.
+
+    Attributes:
+        id: Its task id, which is the same in every delivery of the map. A rate keeps a start time under it.
+    """
+
+    def __init__(self, run: TaskRun, task: BoundTask, progress: Progress, args: Args) -> None:
+        self._run = run
+        self._task = task
+        self._retries = progress.retries
+        self._args: Args = args
+        self._kwargs: Kwargs = {}
+        if progress.retry_arguments is not None:
+            self._args, self._kwargs = progress.retry_arguments
+        self._headers = foreign_headers(received_headers(run.request))
+        call = received_message(run.request).call
+        self.id = str(UUID(wire.derived_name(run.request.id, call, "item", progress.position)))
+
+    def call(self, wait_in_slot: Callable[[NotNow], bool]) -> object:
+        """Call the task, and return its value.
+
+        Args:
+            wait_in_slot: May wait until a limit's refusal has ended, and returns whether it has.
+
+        Raises:
+            NotNow: If the item must wait.
+            Retry: If it must be retried. Nothing has been sent.
+        """
+        task: Any = self._task
+        _let_items_retry(type(task))
+        task.push_request(**self._request_fields())
+        try:
+            with ExitStack() as held:
+                try:
+                    self._acquire_limits(held)
+                except NotNow as refusal:
+                    if not wait_in_slot(refusal):
+                        raise
+                    self._acquire_limits(held)
+                return task(*self._args, **self._kwargs)
+        except Exception as error:
+            if not (isinstance(error, TaskPredicate) or deferral_in(error)):
+                with _as_eager_run(task.request):
+                    retry_if_policy_allows(task, error)
+            raise
+        finally:
+            task.pop_request()
+
+    def _request_fields(self) -> dict[str, Any]:
+        map_request: Any = self._run.request
+        return {
+            "id": self.id,
+            "task": self._task.name,
+            "args": self._args,
+            "kwargs": self._kwargs,
+            "retries": self._retries,
+            "headers": dict(self._headers),
+            "parent_id": map_request.id,
+            "root_id": map_request.root_id,
+            "hostname": map_request.hostname,
+            "delivery_info": {},
+            _ITEM_FIELD: True,
+        }
+
+    def _acquire_limits(self, held: ExitStack) -> None:
+        task = self._task
+        runtime = runtime_of(task.app)
+        flow = self._run.flow
+        assert flow is not None
+        if runtime.hooks:
+            runtime.hooks.admit(run_from_request(task, task.request))
+        policy = policy_of(task)
+        if not (policy_has_flow_control(policy) or flow.overrides.find_pause_target_for_task(task.name, "")):
+            return
+        # A failure leaves no dead letter of this task for its key to wait for.
+        policy = msgspec.structs.replace(policy, ordered=None)
+        costs = costs_of_call(task, policy, runtime.plan, self._args, self._kwargs)
+        limits = flow.apply_limits_to_task_run(
+            policy, self._message(flow), None, self._map_limits(flow), costs
+        )
+        held.enter_context(limits)
+
+    def _message(self, flow: FlowControl) -> TaskMessage:
+        """Return the headers by which flow control knows the item."""
+        task = self._task
+        message = TaskMessage(headers={**self._headers, "task": task.name, "id": self.id})
+        message.key = key = key_from_task_arguments(task, self._args, self._kwargs)
+        if policy_of(task).unique is not None:
+            message.identity = deduplication_key(task, self._args, self._kwargs, key)
+            flow.unique.name_claim(message)
+        # Place 0 asks for a permit without joining the line, in which only a message can be parked.
+        message.place = 0
+        return message
+
+    def _map_limits(self, flow: FlowControl) -> list[str]:
+        """Return the limits in which the map itself holds a permit, which its items share."""
+        run = self._run
+        message = running_message(run.task.name, run.request)
+        return [limit.name for limit in flow.rules.permit_limits_for(run.policy, message)]
+
+
+@contextmanager
+def _as_eager_run(request: Any) -> Iterator[None]:
+    """Make `retry` raise its signature. For a function call it raises the error, and for a message it sends one."""
+    was = {"called_directly": request.called_directly, "is_eager": request.is_eager}
+    request.update(called_directly=False, is_eager=True)
+    try:
+        yield
+    finally:
+        request.update(was)
+
+
+def _let_items_retry(task_class: type[Any]) -> None:
+    """Let `self.retry()` and `autoretry_for` retry an item, as the policy does."""
+    retry: Callable[..., object] = task_class.retry
+    if hasattr(retry, _RETRY_MARKER):
+        return
+
+    @wraps(retry)
+    def retry_item(self: BoundTask, *args: object, **options: object) -> object:
+        if _ITEM_FIELD not in vars(self.request):
+            return retry(self, *args, **options)
+        with _as_eager_run(self.request):
+            return retry(self, *args, **options)
+
+    setattr(retry_item, _RETRY_MARKER, True)
+    task_class.retry = retry_item

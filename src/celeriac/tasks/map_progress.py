@@ -1,0 +1,118 @@
+"""How far a map has come, and how that travels in its message.
+
+The progress is a further field beside the canvas in the body, so it is protected like the arguments. These stay as
+they were sent. A worker that does not know the field therefore starts again, and still returns every value.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+from kombu.serialization import dumps, loads, prepare_accept_content, registry
+
+from celeriac.compat.celery import EncodedBody
+from celeriac.message.attempt import was_deferred
+from celeriac.message.received import received_headers, received_message
+from celeriac.payloads.store import payload_store_of
+from celeriac.publish.validation import max_message_size
+from celeriac.steps.runs.task_run import TaskRun
+from celeriac.tasks.forwarding import CANVAS_FIELDS, replace_body
+from celeriac.units import format_size
+
+_FIELD = "celeriac_map"
+
+
+class Progress(msgspec.Struct):
+    """The finished items of a map, and the state of the next one.
+
+    Attributes:
+        values: What the finished items have returned.
+        retries: How often the next item has been retried.
+        retry_arguments: The args and kwargs of its latest retry, which may differ from the item.
+        rechecks: How often it has been refused without learning how long to wait.
+        generation: How often the map had been replayed. A replay starts again, because its items may have been edited.
+    """
+
+    values: list[Any] = []
+    retries: int = 0
+    retry_arguments: tuple[list[Any], dict[str, Any]] | None = None
+    rechecks: int = 0
+    generation: int = 0
+
+    @property
+    def position(self) -> int:
+        """The index of the next item."""
+        return len(self.values)
+
+    @property
+    def attempt(self) -> tuple[int, int]:
+        """Identifies the next attempt at an item."""
+        return self.position, self.retries
+
+    def finish_item(self, value: object) -> None:
+        """Move on to the next item."""
+        self.values.append(value)
+        self.retries = 0
+        self.retry_arguments = None
+        self.rechecks = 0
+
+    def retry_item(self, call: Any) -> None:
+        """Make the next attempt at the item use the signature of its retry."""
+        self.retries = call.options["retries"]
+        self.retry_arguments = list(call.args), dict(call.kwargs)
+
+
+def received_progress(run: TaskRun) -> Progress | None:
+    """Return the progress in a running map's message, or None if it must start at its first item."""
+    if run.body is None or not was_deferred(received_headers(run.request)):
+        return None
+    canvas = _decode(run, run.body)[2]
+    if _FIELD not in canvas:
+        return None
+    progress = msgspec.convert(canvas[_FIELD], Progress)
+    if progress.generation != received_message(run.request).generation:
+        return None
+    return progress
+
+
+def attach_progress(run: TaskRun, progress: Progress) -> str | None:
+    """Put the progress into the message with which a running map will be deferred.
+
+    Returns:
+        The reason if no message can carry it. The message is then unchanged.
+    """
+    app = run.task.app
+    progress.generation = received_message(run.request).generation
+    if run.body is None:
+        return "its message is unknown"
+    args, kwargs, canvas = _decode(run, run.body)
+    serializer = registry.type_to_name[run.body[1]]
+    payload = (args, kwargs, {**canvas, _FIELD: msgspec.structs.asdict(progress)})
+    try:
+        content_type, content_encoding, data = dumps(payload, serializer)
+        encoded = (data, content_type, content_encoding)
+        # The result's serializer may keep types that the message's does not.
+        may_differ = serializer != app.conf.result_serializer
+        if may_differ and _decode(run, encoded)[2][_FIELD]["values"] != progress.values:
+            return f"{serializer} would change them. Use the result's serializer for the call"
+    except Exception as error:  # Each serializer has its own exceptions, and a comparison can raise any.
+        return f"{serializer} cannot serialize them ({type(error).__name__}). Return plain data"
+    max_size = max_message_size(app)
+    # Half of the limit leaves room for headers and encryption.
+    if max_size and payload_store_of(app) is None and len(data) > max_size // 2:
+        return f"they would bring its message to {format_size(len(data))}. Add [payloads] to the plan"
+    replace_body(run.task, encoded)
+    if progress.position or progress.retries:
+        # Like a resumable task, a map expires only until it has started.
+        run.request.expires = None
+    return None
+
+
+def _decode(run: TaskRun, body: EncodedBody) -> tuple[Any, Any, dict[str, Any]]:
+    """Return the args, kwargs and canvas in a body. The items may have changed those of the request in place."""
+    payload = loads(*body, prepare_accept_content(run.task.app.conf.accept_content))
+    if isinstance(payload, dict):  # Protocol 1.
+        canvas = {name: vars(run.request).get(name) for name in CANVAS_FIELDS}
+        return payload.get("args", ()), payload.get("kwargs", {}), canvas
+    return payload[0], payload[1], payload[2] or {}
