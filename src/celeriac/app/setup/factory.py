@@ -375,12 +375,13 @@ class TaskPolicyRouter:
         self, name: str, args: Any, kwargs: Any, options: dict[str, Any], task: Any = None, **_: Any
     ) -> dict[str, Any] | None:
         """Return a task's queue and priority, or None to leave the choice to the next router."""
+        route = self.route_from_policy(name, task)
         if getattr(task, "name", name) in MAP_TASKS and isinstance(mapped := kwargs.get("task"), dict):
             # Celery routes a map by its task, but not inside a chain or a group, which `chunks` is.
             registered = None if task is None else task.app.tasks.get(mapped["task"])
-            if route := self.route_from_policy(mapped["task"], registered):
-                return route
-        return self.route_from_policy(name, task)
+            if route_of_items := self.route_from_policy(mapped["task"], registered):
+                return (route or {}) | route_of_items
+        return route
 
     def route_from_policy(self, name: str, task: Any) -> dict[str, Any] | None:
         """Return the route for a task. It depends only on the task's name and policy, not on its arguments."""
