@@ -78,16 +78,21 @@ class Superseded(Ignore):
         return f"superseded by {self.args[0]}"
 
 
-def exit_error(explanation: str) -> WorkerLostError:
+def exit_error(explanation: str, code: object) -> WorkerLostError:
     """Return the failure of a task that has raised `SystemExit`. Its class is the one that Celery would store."""
     error = WorkerLostError(explanation)
-    setattr(error, _EXITED, True)
+    setattr(error, _EXITED, code in (None, 0))
     return error
 
 
 def is_exit_error(error: BaseException | None) -> bool:
-    """Return whether an error comes from `exit_error`, so that its task is neither retried nor delivered again."""
+    """Return whether an error comes from `exit_error`, so that its task is not delivered again."""
     return hasattr(error, _EXITED)
+
+
+def is_successful_exit(error: BaseException | None) -> bool:
+    """Return whether an error stands for `sys.exit(0)`. The task's work is done, so a retry would repeat it."""
+    return bool(getattr(error, _EXITED, False))
 
 
 def deferral_in(error: BaseException | None) -> NotNow | None:

@@ -343,7 +343,7 @@ def _run_stages_and_function(run: RunContext, function: Callable[..., object]) -
     except SystemExit as ending:
         if not _is_own_exit(run, ending):
             raise
-        raise exit_error(_explain_exit(run.task, ending)) from ending
+        raise exit_error(_explain_exit(run.task, ending), ending.code) from ending
     finally:
         is_interrupted = is_tracked and RUNNING.end(delivery)
         if run.steps is not None:
@@ -408,7 +408,7 @@ def _is_own_exit(run: RunContext, ending: SystemExit) -> bool:
 
 def _explain_exit(task: BoundTask, ending: SystemExit) -> str:
     return (
-        f"{task.name} called sys.exit({ending.code!r}), so it has no result and is not retried. "
+        f"{task.name} called sys.exit({ending.code!r}), so it has no result. "
         "If it runs a command that exits, catch SystemExit, or pass standalone_mode=False to click."
     )
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from celeriac.errors import StepError
-from celeriac.flow.exceptions import is_exit_error
+from celeriac.flow.exceptions import is_successful_exit
 from celeriac.flow.waits.value_types import find_class, reference_to, subclasses_named
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 
@@ -22,8 +22,8 @@ _BUILTIN_FIELDS = {OSError: ("filename", "filename2"), ImportError: ("name", "pa
 
 
 def is_final(error: BaseException | None) -> bool:
-    """Return whether a retry of the task is pointless: this is a misuse, an exit, or a step's stored failure."""
-    return isinstance(error, StepError) or is_exit_error(error) or is_handled(error)
+    """Return whether a retry of the task is pointless: this is a misuse, an exit with 0, or a step's stored failure."""
+    return isinstance(error, StepError) or is_successful_exit(error) or is_handled(error)
 
 
 def is_handled(error: BaseException | None) -> bool:
