@@ -242,6 +242,13 @@ class FlowAdmission:
                 sender.read_with_retries(name, load)
         return lines.key_position(name)
 
+    def forget_outcome(self, task_id: str) -> None:
+        """Clear the recorded outcome of a task id that is being sent again. An outage does not fail the send."""
+        try:
+            self._run(partial(self._dependencies.forget_outcome, task_id), Send(self._broker_share_s))
+        except CoordinationError as error:
+            emit("flow", "flow.outcome_uncleared", task_id=task_id, error=error.message)
+
     def join_line(self, message: TaskMessage) -> bool:
         """Put a call in line for the worker that has received it, and return whether it was parked.
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from celeriac.message import wire
 from celeriac.message.attempt import retries_made
 from celeriac.message.received import received_message
 
-_DERIVED_FIELD = "celeriac_derived_ids"
+_MERGEABLE_FIELD = "celeriac_mergeable_links"
 
 
 def with_stable_ids(links: Any, request: Any, role: str) -> Any:
@@ -24,34 +24,38 @@ def with_stable_ids(links: Any, request: Any, role: str) -> Any:
         role: "callback" or "errback", because one delivery may succeed and another fail.
     """
     message = received_message(request)
-    if message.call is None:
-        return links
+    # No other delivery can recognize a call without a name, so the ids of its links are random.
+    call = message.call or uuid4().hex
     retries = retries_made(message.headers, request.retries)
-    path = (request.id, message.call, message.generation, retries, role)
+    path = (request.id, call, message.generation, retries, role)
     try:
-        return _with_ids(links, path, vars(request).setdefault(_DERIVED_FIELD, set()))
+        return _with_ids(links, path, vars(request).setdefault(_MERGEABLE_FIELD, set()))
     except (AttributeError, LookupError, TypeError):
         return links  # Celery reports a malformed link when it sends that.
 
 
-def is_derived_id(task_id: str, request: Any) -> bool:
-    """Return whether `with_stable_ids` gave this id to one of a request's links, so that nobody is waiting for it."""
-    return task_id in vars(request).get(_DERIVED_FIELD, ())
+def is_mergeable_link(task_id: str, request: Any) -> bool:
+    """Return whether `with_stable_ids` gave this id to an immutable link of a request, which may then be merged.
+
+    Nobody is waiting for such an id. Any other link receives a result, which a merge would drop.
+    """
+    return task_id in vars(request).get(_MERGEABLE_FIELD, ())
 
 
-def _with_ids(part: Any, path: tuple[object, ...], derived: set[str]) -> Any:
+def _with_ids(part: Any, path: tuple[object, ...], mergeable: set[str]) -> Any:
     if isinstance(part, list | tuple):
-        return [_with_ids(member, (*path, index), derived) for index, member in enumerate(part)]
+        return [_with_ids(member, (*path, index), mergeable) for index, member in enumerate(part)]
     if not isinstance(part, Mapping) or _forms_chord(part):
         return part
     if part.get("subtask_type"):
-        tasks = _with_ids(part["kwargs"]["tasks"], path, derived)
+        tasks = _with_ids(part["kwargs"]["tasks"], path, mergeable)
         return {**part, "kwargs": {**part["kwargs"], "tasks": tasks}}
     options = part.get("options") or {}
     if options.get("task_id"):
         return part
     task_id = str(UUID(wire.derived_name(*path)))
-    derived.add(task_id)
+    if part.get("immutable"):
+        mergeable.add(task_id)
     return {**part, "options": {**options, "task_id": task_id}}
 
 

@@ -106,6 +106,7 @@ class TaskMessage(msgspec.Struct):
     # Dependencies.
     after = _ListHeader(wire.AFTER)
     after_ignored = _ListHeader(wire.AFTER_IGNORED)
+    runs_after_failure = _Header[bool](wire.AFTER_ANY, int)
     until = _Header[float](wire.UNTIL, int, float)
     unmet = _Header[str](wire.UNMET, str)
     # Delivery.
@@ -239,8 +240,10 @@ class TaskMessage(msgspec.Struct):
     @property
     def fails_as_unmet(self) -> bool:
         """Whether a worker fails the task because of its dependency. A replay runs it anyway."""
+        if self.unmet is None or self.runs_after_failure:
+            return False
         # A worker of 0.3 marks a parent whose child has failed.
-        return self.unmet is not None and not (attempt.is_replay(self.headers) or self.children)
+        return not (attempt.is_replay(self.headers) or self.children)
 
     def _read_tuple(self, name: str, kind: type[T]) -> T | None:
         try:

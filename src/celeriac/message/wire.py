@@ -102,6 +102,8 @@ UNTIL = "x-celeriac-until"
 UNMET = "x-celeriac-unmet"
 #: On a task that waits for other tasks: the ids of those that have been sent and store no result.
 AFTER_IGNORED = "x-celeriac-after-ignored"
+#: On an errback that waits for the previous one: it runs however that has ended.
+AFTER_ANY = "x-celeriac-after-any"
 #: On a task that was revoked while it was waiting at the broker, or before it sent this message.
 REVOKED = "x-celeriac-revoked"
 #: On an encrypted task: the key's name, and the content type, encoding and compression of the decrypted body.

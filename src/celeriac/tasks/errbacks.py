@@ -1,9 +1,12 @@
-"""Sends an immutable errback as a task if its task has a policy, and lets every errback enter a full queue.
+"""Sends an immutable errback as a task if its task has a policy, and keeps errbacks from waiting for ever.
 
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
 would have no limit, no retry and no dead letter. It is still better than none, so an errback is left to Celery if it
 cannot be sent, or if no worker is known to consume its queue.
+
+Celery's function calls run one after another. To keep that order, each errback that is sent in place of one waits for
+the end of the previous one.
 """
 
 from __future__ import annotations
@@ -17,15 +20,21 @@ from celery import Celery
 from celery.app.task import Context
 from celery.canvas import Signature
 from celery.exceptions import Reject
+from celery.result import AsyncResult, EagerResult
 
-from celeriac.backends.successors import first_tasks_of_canvas
+from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
 from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
+from celeriac.flow import FlowControl
+from celeriac.flow.identity import canonical_limit_key, key_from_task_arguments
+from celeriac.flow.key_names import PermitQueueSpec
 from celeriac.message import TaskMessage, wire
+from celeriac.message.received import received_message
 from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
-from celeriac.runtime import runtime_of
+from celeriac.runtime import flow_of, runtime_of
+from celeriac.tasks.outcomes import is_dead_letter
 from celeriac.tasks.stages import NO_POLICY, policy_of
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
@@ -34,6 +43,7 @@ CallErrbacks = Callable[[Any, BaseException, Any], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
 _EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 _UNPLACED_DELAY_S = 1.0
+_FIX_MUTABLE = "link it with .si(), or give it only the task id as a parameter"
 
 
 def apply_policies_to_errbacks(app: Celery) -> None:
@@ -46,19 +56,82 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
     if not isinstance(request, Context):
         stock(request, error, trace)
         return
-    others: Any = copy(request)
-    left_to_celery = []
-    for link in others.errbacks:
-        errback = _as_accepted_work(app.signature(link))
-        if not errback.immutable or _task_with_policy(app, errback) is None:
-            _warn_if_called_as_function(
-                app, errback, "link it with .si(), or give it only the task id as a parameter"
-            )
-            left_to_celery.append(errback)
-        elif not _try_to_send(app, errback, request):
-            left_to_celery.append(errback)
-    others.errbacks = left_to_celery
-    stock(others, error, trace)
+
+    def leave_to_celery(errbacks: list[Signature]) -> None:
+        others: Any = copy(request)
+        others.errbacks = errbacks
+        stock(others, error, trace)
+
+    links: Any = request.errbacks
+    errbacks = [_as_accepted_work(app.signature(link)) for link in links]
+    _bypass_stopped_key(app, errbacks, request, error)
+    earlier, later = _split_at_first_send(app, errbacks)
+    try:
+        leave_to_celery(earlier)
+    finally:
+        leave_to_celery(_send_in_order(app, later, request))
+
+
+def _split_at_first_send(app: Celery, errbacks: list[Signature]) -> tuple[list[Signature], list[Signature]]:
+    """Return the errbacks that precede the first one that is sent for its policy, and the remaining ones."""
+    for position, errback in enumerate(errbacks):
+        if errback.immutable and _task_with_policy(app, errback) is not None:
+            return errbacks[:position], errbacks[position:]
+        _warn_if_called_as_function(app, errback, _FIX_MUTABLE)
+    return errbacks, []
+
+
+def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list[Signature]:
+    """Send the errbacks that have a policy or must follow one of those. Return the others."""
+    unsent = []
+    previous: AsyncResult | None = None
+    for errback in errbacks:
+        is_in_sequence = _is_function_call(app, errback)
+        awaited = previous if is_in_sequence else None
+        result = None
+        if not errback.immutable:
+            _warn_if_called_as_function(app, errback, _FIX_MUTABLE)
+        elif awaited is not None or _task_with_policy(app, errback) is not None:
+            result = _try_to_send(app, errback, request, awaited)
+        if result is None:
+            unsent.append(errback)
+        elif is_in_sequence and not isinstance(result, EagerResult):
+            # A duplicate that was dropped has an eager result, and no end to wait for.
+            previous = result
+    return unsent
+
+
+def _bypass_stopped_key(app: Celery, errbacks: list[Signature], request: Any, error: BaseException) -> None:
+    """Give a key of its own to each errback that would otherwise wait behind the dead letter of its `ordered` call.
+
+    It would only run after a replay, and would then undo that. No other call of the key runs in the meantime.
+    """
+    flow = flow_of(app)
+    failed = cast("BoundTask | None", app.tasks.get(getattr(request, "task", None) or ""))
+    if flow is None or failed is None or not policy_of(failed).ordered:
+        return
+    if not is_dead_letter(failed, "failed", type(error)):
+        return
+    key = received_message(request).key
+    if key is None:
+        key = key_from_task_arguments(failed, request.args, request.kwargs)
+    stopped = flow.rules.concurrency_limits_for(policy_of(failed), failed.name, key)[0]
+    for signature in all_tasks_of_canvases(errbacks):
+        if stopped in _limits_of(flow, app.signature(signature), request.id):
+            signature["options"]["key"] = f"errback of {request.id}"
+
+
+def _limits_of(flow: FlowControl, signature: Signature, failed_id: str) -> list[PermitQueueSpec]:
+    app = flow.context.app
+    task = cast("BoundTask | None", app.tasks.get(signature.task))
+    if task is None:
+        return []
+    if (chosen := signature.options.get("key")) is not None:
+        key = canonical_limit_key(app, chosen)
+    else:
+        args = signature.args if signature.immutable else (failed_id, *signature.args)
+        key = key_from_task_arguments(task, args, signature.kwargs)
+    return flow.rules.concurrency_limits_for(policy_of(task), task.name, key)
 
 
 def _as_accepted_work(errback: Signature) -> Signature:
@@ -74,34 +147,43 @@ def _as_accepted_work(errback: Signature) -> Signature:
     return marked
 
 
-def _try_to_send(app: Celery, errback: Signature, request: Any) -> bool:
-    """Send an errback as a task, and return whether that has worked."""
-    family = {"parent_id": request.id, "root_id": request.root_id or request.id}
+def _try_to_send(
+    app: Celery, errback: Signature, request: Any, previous: AsyncResult | None
+) -> AsyncResult | None:
+    """Send an errback as a task, to run after `previous`. Return its result, or None if that has not worked."""
+    options: dict[str, Any] = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if (request.delivery_info or {}).get("is_eager"):
-        errback.apply(**family)
-        return True
+        return cast("AsyncResult", errback.apply(**options))
+    if previous is not None:
+        message = TaskMessage(headers=dict(errback.options["headers"]))
+        message.runs_after_failure = True
+        options |= {"after": previous, "headers": message.headers}
     try:
         if is_called_as_function(errback) and not _has_worker(app, errback):
             _warn_if_called_as_function(app, errback, "route it to a queue that a pool of the plan consumes")
-            return False
-        _send(errback, family)
+            return None
+        return _send(errback, options)
     except Reject:
         raise  # The worker is stopping, and requeues the failed task.
     except Exception as error:
         emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
-        return False
-    return True
+        return None
 
 
-def _send(errback: Signature, family: dict[str, Any]) -> None:
+def _send(errback: Signature, options: dict[str, Any]) -> AsyncResult:
+    send: Callable[..., AsyncResult] = errback.apply_async
     try:
-        errback.apply_async(**family)
+        return send(**options)
     except NotSent as refusal:
         if not isinstance(refusal.__cause__, CoordinationError):
             raise
         # An ordered errback could not get its place. Called here, it would run beside the calls of its key.
         # A delayed call asks for its place when it is due.
-        errback.apply_async(countdown=_UNPLACED_DELAY_S, **family)
+        return send(countdown=_UNPLACED_DELAY_S, **options)
+
+
+def _is_function_call(app: Celery, errback: Signature) -> bool:
+    return not errback.subtask_type and errback.task in app.tasks and is_called_as_function(errback)
 
 
 def _has_worker(app: Celery, errback: Signature) -> bool:

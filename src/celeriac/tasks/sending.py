@@ -32,14 +32,14 @@ from celeriac.message import TaskMessage
 from celeriac.message.arguments import declares_all
 from celeriac.message.attempt import retries_made
 from celeriac.message.dependencies import dependency_headers, remove_inherited_after_option
-from celeriac.message.links import is_derived_id
+from celeriac.message.links import is_mergeable_link
 from celeriac.message.received import name_running_call, received_message, retry_headers
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, Options, TaskRequest
 from celeriac.publish.admission import UPDATE_KEY, CallMerged
 from celeriac.publish.continuations import mark_as_continued
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
-from celeriac.runtime import find_runtime
+from celeriac.runtime import find_runtime, flow_of
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.forwarding import carry_revocation, options_of_sender, own_queue_of
@@ -126,6 +126,23 @@ def _depend(call: Call) -> None:
         call.message.headers.update(waits.headers if waits.after else {})
 
 
+def _forget_outcome(call: Call) -> None:
+    """Keep the dependents of a reused task id from being released by the recorded end of its earlier call."""
+    task = call.task
+    if not _may_be_reused_id(call.task_id) or "retries" in call.options or call.message.caller:
+        return
+    flow = flow_of(task.app)
+    if flow is None or task.app.conf.task_always_eager:
+        return
+    if call.options.get("ignore_result", task.ignore_result) or not flow.context.has_result_backend:
+        flow.admission.forget_outcome(str(call.task_id))
+
+
+def _may_be_reused_id(task_id: object) -> bool:
+    """Return whether a task id has been chosen, and is not a random UUID like those that Celery gives to a canvas."""
+    return task_id is not None and str(task_id)[13:15] != "-4"
+
+
 def _set_key(call: Call) -> None:
     """Set the key that the task's limits count by. Flow control handles only messages that have one."""
     message = call.message
@@ -181,22 +198,37 @@ def _identify(call: Call) -> None:
     if task.app.current_worker_task is None and not options.get("parent_id") and RUNNING_UNIQUE.get():
         options["parent_id"] = RUNNING_UNIQUE.get()
     # Something waits for such a call by its own id, or it may never be sent.
-    is_exclusive = _has_chosen_id(call) or call.is_awaited or bool(options.get("group_id"))
+    identity = deduplication_key(task, call.args, call.kwargs, message.key or "")
+    is_exclusive = _must_keep_id(call, identity) or call.is_awaited or bool(options.get("group_id"))
     is_exclusive = is_exclusive or bool(message.after) or CURRENT_OUTBOX_BLOCK.get() is not None
     if debounce is not None:
         if is_exclusive or options.get("eta") or options.get("countdown"):
             return
         options["countdown"] = debounce.quiet.total_seconds()
-    message.identity = deduplication_key(task, call.args, call.kwargs, message.key or "")
+    message.identity = identity
     if not is_exclusive:
         message.merge = "new"
 
 
-def _has_chosen_id(call: Call) -> bool:
+def _must_keep_id(call: Call, identity: str) -> bool:
+    """Return whether a call has an id of its caller's choice, or is a link that must not be merged."""
     if call.task_id is None:
         return False
     sender = call.task.app.current_worker_task
-    return sender is None or not is_derived_id(call.task_id, sender.request)
+    if sender is None or not is_mergeable_link(call.task_id, sender.request):
+        return True
+    return _shares_claim(call, identity, received_message(sender.request))
+
+
+def _shares_claim(link: Call, identity: str, followed: TaskMessage) -> bool:
+    """Return whether a link would count as a duplicate of the call that it follows."""
+    flow = flow_of(link.task.app)
+    # A claimed identity may end with a digest of the application's headers.
+    if flow is None or followed.identity is None or not f"{followed.identity}@".startswith(f"{identity}@"):
+        return False
+    equal = TaskMessage(headers={"task": link.task.name})
+    equal.identity = followed.identity
+    return flow.rules.uniqueness_claim_name(link.policy, equal) == followed.claim
 
 
 def _pickle(call: Call) -> None:
@@ -209,6 +241,7 @@ def _pickle(call: Call) -> None:
 SEND_PATH = Path[Call](
     (_inherit, always),
     (_depend, always),
+    (_forget_outcome, always),
     (_set_key, always),
     (_check_cost, lambda policy: policy.cost),
     (_join_batch, lambda policy: policy.batch),
@@ -217,8 +250,10 @@ SEND_PATH = Path[Call](
 )
 
 
-def is_plain_call(policy: Policy | None, options: Options) -> bool:
-    """Return whether no stage would change a call."""
+def is_plain_call(policy: Policy | None, options: Options, task_id: object) -> bool:
+    """Return whether no stage would act on a call."""
+    if _may_be_reused_id(task_id):
+        return False
     return _OWN_OPTIONS.isdisjoint(options) and (
         policy is None or policy is NO_POLICY or not (policy.pickle or policy_has_flow_control(policy))
     )
@@ -286,7 +321,8 @@ def wrap_apply_async(task_class: type[Task]) -> bool:
         def send(args: Args | None, kwargs: Kwargs | None, options: Options) -> AsyncResult:
             return apply_async(self, args, kwargs, *positional, **options)
 
-        if is_plain_call(policy_of(self), options):
+        task_id = positional[0] if positional else options.get("task_id")
+        if is_plain_call(policy_of(self), options, task_id):
             return apply_async(self, args, kwargs, *positional, **options)
         named: Options = (
             dict(zip(("task_id", "producer", "link", "link_error"), positional, strict=False)) | options

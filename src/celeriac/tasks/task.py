@@ -121,7 +121,7 @@ class Task(celery.Task):
             stock: Any = super(Task, self)
             return stock.apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
 
-        if is_plain_call(self.policy, options):
+        if is_plain_call(self.policy, options, task_id):
             return send(args, kwargs, options)
         return send_with_policy(
             cast("BoundTask", self), send, args, kwargs, options, task_id, has_links=bool(link or link_error)

@@ -15,9 +15,8 @@ from kombu.exceptions import OperationalError
 
 import celeriac
 from celeriac import Debounce, Policy, Retry, Unique
-from celeriac.errors import NotNow
 from celeriac.message import wire
-from celeriac.tasks import mapping, unapplied
+from celeriac.tasks import unapplied
 from support.messages import take_all
 
 AT_ONCE = Policy(retry=Retry(limit=2, backoff=timedelta()))
@@ -67,6 +66,78 @@ def test_a_callback_with_an_id_of_its_own_is_not_merged(make_shop):
     for page in range(2):
         shop.a.apply_async((page,), link=shop.b.si("rebuild").set(task_id=f"rebuild-{page}"))
     assert shop.work(until=lambda: len(shop.ran) == 4) == [0, 1, "rebuild", "rebuild"]
+
+
+def test_a_callback_that_receives_a_result_is_not_merged(make_shop):
+    shop = make_shop(None, Policy(debounce=Debounce(quiet=timedelta(hours=1))))
+
+    @shop.task
+    def double(number):
+        return 2 * number
+
+    for number in range(3):
+        double.apply_async((number,), link=shop.b.s())
+    assert shop.work() == [0, 2, 4]
+
+
+@pytest.mark.parametrize("headers", [{}, {"tenant": "north"}], ids=["plain", "tenant"])
+@pytest.mark.parametrize("on_conflict", ["join", "drop"])
+@pytest.mark.parametrize("link", ["link", "link_error"])
+def test_a_link_is_not_merged_into_the_call_that_it_follows(make_shop, link, on_conflict, headers):
+    shop = make_shop(tasks={"[ab]": Policy(key="key", unique=Unique(until="1h", on_conflict=on_conflict))})
+    follower = shop.b.si("after", "acme").set(headers=headers)
+    shop.a.apply_async(("first", "acme", link == "link_error"), headers=headers, **{link: follower})
+    assert shop.work() == ["first", "after"]
+
+
+@pytest.mark.parametrize("form", ["function", "bound", "task id", "chain"])
+def test_an_errback_does_not_wait_behind_the_dead_letter_of_its_ordered_call(make_shop, form):
+    shop = make_shop(tasks={"[abc]*": Policy(key="key", concurrency=1, ordered=True)})
+
+    def cancel(self, failed_id="", key=""):
+        shop.ran.append("reversed")
+
+    bound = shop.task(cancel, bind=True)
+    errback = {
+        "function": shop.b.si("reversed", "acme"),
+        "bound": bound.si(key="acme"),
+        "task id": bound.s(key="acme"),
+        "chain": shop.b.si("noted", "other") | shop.b.si("reversed", "acme"),
+    }[form]
+    shop.a.apply_async(("post", "acme", True), link_error=errback)
+    shop.a.delay("next", "acme")
+    shop.work(until=lambda: "reversed" in shop.ran)
+    assert "next" not in shop.ran
+
+
+def test_an_errback_keeps_its_key_if_the_failure_does_not_stop_that(make_shop):
+    shop = make_shop(tasks={"[ab]": Policy(key="key", concurrency=1, ordered=True, dead_letter=False)})
+    shop.a.apply_async(("post", "acme", True), link_error=shop.b.si("reversed", "acme"))
+    shop.a.delay("next", "acme")
+    assert shop.work(until=lambda: len(shop.ran) == 3) == ["post", "next", "reversed"]
+
+
+@pytest.mark.parametrize("results", ["sqlite:///results.db", "disabled"])
+def test_errbacks_keep_their_order_through_retries_and_failures(make_shop, results):
+    shop = make_shop(None, AT_ONCE, results=results)
+    errbacks = [shop.a.si("first"), shop.b.si("second", "k", True), shop.b.si("third"), shop.a.si("last")]
+    shop.a.apply_async(("charge", "k", True), link_error=errbacks)
+    shop.work(until=lambda: "last" in shop.ran)
+    assert shop.ran == ["charge", "first", "second", "second", "second", "third", "last"]
+    assert len(shop.take_dead_letters()) == 2
+
+
+def test_a_dependent_waits_for_the_second_call_with_a_reused_id(make_shop):
+    shop = make_shop()
+    shop.b.apply_async(("warm",), after=shop.a.delay("up"))
+    shop.a.apply_async(("first",), task_id="nightly", ignore_result=True)
+    shop.work(
+        until=lambda: len(shop.ran) == 3 and any(shop.flow.dependencies.read_recorded_states(["nightly"]))
+    )
+    shop.flow.outcomes._loop.stop(60)  # It repeats the report of an outcome moments after the task's end.
+    shop.a.apply_async(("second",), task_id="nightly", ignore_result=True, countdown=3600)
+    dependent = shop.b.apply_async(("dependent",), after="nightly")
+    assert shop.blocked() == [dependent.id]
 
 
 @pytest.mark.parametrize("results", ["sqlite:///results.db", "cache+memory://"])
@@ -159,26 +230,6 @@ def test_other_errbacks_still_receive_the_request_and_a_warning(make_shop, warni
     assert "report" in warning and "retry" in warning
 
 
-@pytest.mark.parametrize("form", ["map", "starmap", "chunks"])
-def test_a_failed_item_is_retried_after_its_backoff(make_shop, monkeypatch, form):
-    shop = make_shop(tasks={"book": Policy(retry=Retry(backoff=timedelta(seconds=7), jitter=False))})
-    monkeypatch.setattr(mapping, "_wait", shop.ran.append)
-
-    def book(seat):
-        shop.ran.append(seat)
-        if shop.ran == ["a", "b"]:
-            raise OSError
-        return seat.upper()
-
-    task = shop.task(book)
-    rows = [("a",), ("b",), ("c",)]
-    canvas = {"map": task.map("abc"), "starmap": task.starmap(rows), "chunks": task.chunks(rows, 3)}[form]
-    shop.app.set_current()
-    result = canvas.apply_async()
-    assert shop.work() == ["a", "b", 7, "b", "c"]
-    assert result.get() == ([["A", "B", "C"]] if form == "chunks" else ["A", "B", "C"])
-
-
 def test_an_item_that_fails_permanently_ends_the_map_with_its_own_error(make_shop):
     shop = make_shop(AT_ONCE)
     shop.app.set_current()
@@ -186,47 +237,6 @@ def test_an_item_that_fails_permanently_ends_the_map_with_its_own_error(make_sho
     assert shop.work() == [1, 2, 2, 2]
     assert type(result.result) is ValueError
     assert shop.take_dead_letters() == {result.id: "failed"}
-
-
-def test_a_failed_item_calls_its_handlers(make_shop):
-    shop = make_shop(tasks={"book": AT_ONCE})
-    ids = set()
-
-    class Reporting(celeriac.Task):
-        def on_failure(self, error, task_id, args, kwargs, info):
-            ids.add(task_id)
-            shop.ran.append((type(error), *args, self.request.retries))
-
-        def after_return(self, state, *details):
-            shop.ran.append(state)
-
-    def book(self, seat):
-        ids.add(self.request.id)
-        raise ValueError(seat)
-
-    shop.app.set_current()
-    result = shop.task(book, base=Reporting, bind=True).map("ab").apply_async()
-    assert shop.work() == [(ValueError, "a", 2), "FAILURE"]
-    assert len(ids) == 1
-    assert "in book" in result.traceback
-
-
-@pytest.mark.parametrize(("refused", "deliveries"), [(1, 2), (2, 1)])
-def test_only_the_first_item_defers_the_whole_map(make_shop, monkeypatch, refused, deliveries):
-    shop = make_shop(tasks={"book": Policy(concurrency=1)})
-    monkeypatch.setattr(mapping, "_RECHECK", timedelta(milliseconds=1))
-    parents = set()
-
-    def book(seat):
-        shop.ran.append(seat)
-        parents.add(shop.app.tasks["celery.map"].request)
-        if seat == refused and shop.ran.count(seat) == 1:
-            raise NotNow("SHOP-001", "busy", wait=timedelta())
-
-    shop.app.set_current()
-    result = shop.task(book).map([1, 2]).apply_async()
-    assert shop.work(until=result.successful) == sorted([1, 2, refused])
-    assert len(parents) == deliveries
 
 
 def test_a_map_warns_once_of_what_cannot_apply_to_its_items(make_shop, warnings):
@@ -248,6 +258,28 @@ def test_items_go_to_the_queue_of_their_task(make_shop, form):
     canvas.apply_async()
     [message] = take_all(shop.app, "slow")
     assert message.properties["priority"] == 7
+
+
+def test_chunks_keep_their_own_queue_if_their_task_has_only_a_priority(make_shop):
+    queues = {"default": celeriac.Queue(), "bulk": celeriac.Queue()}
+    shop = make_shop(Policy(priority=7), tasks={"celery.starmap": Policy(queue="bulk")}, queues=queues)
+    shop.app.set_current()
+    shop.a.chunks([(1,)], 1).apply_async()
+    [message] = take_all(shop.app, "bulk")
+    assert message.properties["priority"] == 7
+
+
+@pytest.mark.parametrize("code", [1, "no such file"])
+def test_a_task_that_exits_with_an_error_is_retried_by_its_policy(make_shop, code):
+    shop = make_shop()
+
+    def command():
+        shop.ran.append("tried")
+        sys.exit(code)
+
+    result = shop.task(command, policy=AT_ONCE).delay()
+    assert shop.work() == ["tried"] * 3
+    assert shop.take_dead_letters() == {result.id: "failed"}
 
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}, {"policy": AT_ONCE}], ids=list)

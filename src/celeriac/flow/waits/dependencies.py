@@ -182,6 +182,13 @@ class TaskDependencyTracker:
         failed = [task_id for task_id, state in recorded if state in states.PROPAGATE_STATES]
         self.overwrite_documents(list(map(task_outcome_document_key, failed)), b"")
 
+    def forget_outcome(self, task_id: str) -> None:
+        """Clear the recorded outcome of a task id that is being sent again, so that new dependents wait for it."""
+        if self._context.overrides.plan_uses_task_dependencies() and any(
+            self.read_recorded_states([task_id])
+        ):
+            self.overwrite_documents([task_outcome_document_key(task_id)], b"")
+
     def reopen_children(self, task_ids: Sequence[str], *, are_after_chord: bool = False) -> None:
         """Make a parent wait again for children that have failed, and that a replay is about to run.
 
