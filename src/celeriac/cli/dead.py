@@ -22,6 +22,7 @@ from celeriac.cli.letters import (
     open_dead_letter_service,
     print_letter_details,
     print_letter_table,
+    print_replay_warnings,
     select_letter_ids,
 )
 from celeriac.cli.output import (
@@ -40,7 +41,7 @@ from celeriac.system.private_files import make_private_file
 from celeriac.units import format_count
 
 if TYPE_CHECKING:
-    from celeriac.control.letters import LetterOperationResult
+    from celeriac.control.letters import LetterOperationResult, ReplaySelection, Skips
 
 
 @click.command("list")
@@ -107,11 +108,15 @@ def count_dead_letters(project: Project, as_json: bool, **options: Any) -> None:
 @json_option
 @pass_project
 def show_dead_letter(project: Project, letter_id: str, as_json: bool) -> None:
-    """Show a dead letter's arguments, traceback and history."""
+    """Show a dead letter's arguments, traceback and history, and what has happened since it failed."""
     with open_dead_letter_service(project) as letters:
         view = letters.show(letters.resolve_id_prefix(letter_id))
         if as_json:
-            extra = {"unreadable": view.unreadable, "children": list(view.children)}
+            extra = {
+                "unreadable": view.unreadable,
+                "children": list(view.children),
+                "warnings": view.warnings,
+            }
             print_json(letters.to_json_document(view.letter) | extra)
         else:
             print_letter_details(view)
@@ -209,8 +214,11 @@ _MAX_PRINTED_FAILURES = 20
 )
 @click.option("--from-start", is_flag=True, help="Run all steps of a resumable task again.")
 @click.option(
-    "--force", is_flag=True, help="Replay even if the task may have been sent, or has succeeded since."
+    "--force",
+    is_flag=True,
+    help="Replay even if the task may have been sent, has succeeded since, or was superseded by a backfill.",
 )
+@click.option("--skip-warned", is_flag=True, help="Leave the letters that have warnings waiting.")
 @_DRY_RUN_OPTION
 @yes_option
 @json_option
@@ -228,6 +236,7 @@ def replay_dead_letters(
     from_step: str | None,
     from_start: bool,
     force: bool,
+    skip_warned: bool,
     dry_run: bool,
     yes: bool,
     as_json: bool,
@@ -237,6 +246,9 @@ def replay_dead_letters(
 
     Select letters by ID or with filters. Each letter is replayed only once. The task keeps its ID, so its chain, group
     or chord continues. The exit code is 1 if any letter could not be replayed.
+
+    A warning says what has happened since a task failed, such as an errback that a replay does not undo. Filters and
+    --all skip a scheduled run that a backfill has superseded.
 
     With --as-task, --rename, --unset or --set, each letter is edited first. A letter whose edited call the application
     does not accept is neither changed nor replayed.
@@ -258,11 +270,12 @@ def replay_dead_letters(
         selected = select_letter_ids(
             letters, ids, options, everything=everything, states=("waiting", "replaying")
         )
-        if (
-            not ids
-            and not dry_run
-            and not confirm_bulk_action("Replay", len(selected), "dead letter", yes=yes)
-        ):
+        skips = _choose_skips(skip_warned=skip_warned, is_insistent=bool(ids) or force)
+        is_asked = bool(selected) and not (yes or dry_run) and sys.stdin.isatty()
+        if is_asked:
+            if not _confirm_replay(letters.select_for_replay(selected, skips, start), is_named=bool(ids)):
+                return 0
+        elif not (ids or dry_run or confirm_bulk_action("Replay", len(selected), "dead letter", yes=yes)):
             return 0
         with progress_reporter("checking" if dry_run else "replaying", len(selected)) as advance:
             outcome = letters.replay(
@@ -272,9 +285,28 @@ def replay_dead_letters(
                 dry_run=dry_run,
                 change=change,
                 from_step=start,
+                skips=skips,
                 on_progress=advance,
             )
+    if not is_asked:
+        print_replay_warnings(outcome.warnings)
     return _print_replay_or_discard_outcome("replay", "replayed", outcome, dry_run=dry_run, as_json=as_json)
+
+
+def _choose_skips(*, skip_warned: bool, is_insistent: bool) -> Skips:
+    if skip_warned:
+        return "warned"
+    return "nothing" if is_insistent else "superseded"
+
+
+def _confirm_replay(selection: ReplaySelection, *, is_named: bool) -> bool:
+    """Print the warnings, and ask whether to go on. Letters that were named by ID need that only for a warning."""
+    print_replay_warnings(selection.warnings)
+    warned = len(selection.warned)
+    if not selection.chosen or (is_named and not warned):
+        return True
+    note = f"({warned:,} with warnings)" if warned else ""
+    return confirm_bulk_action("Replay", len(selection.chosen), "dead letter", note, yes=False)
 
 
 @click.command("discard")
@@ -365,10 +397,21 @@ def _print_replay_or_discard_outcome(
 ) -> int:
     """Print an operation's outcome and return the exit code."""
     if as_json:
-        print_json({"dry_run": dry_run, done: outcome.done, "failed": outcome.failed})
+        document = {"dry_run": dry_run, done: outcome.done, "failed": outcome.failed}
+        if verb == "replay":
+            document |= {"skipped": outcome.skipped, "warnings": outcome.warnings}
+        print_json(document)
     else:
         letters = format_count(len(outcome.done), "dead letter")
+        if outcome.warned:
+            letters += f", {len(outcome.warned):,} with warnings"
         echo(f"Would {verb} {letters}." if dry_run else f"{done.capitalize()} {letters}.")
+        if outcome.skipped:
+            skipped = format_count(len(outcome.skipped), "dead letter")
+            echo(
+                f"{'Would skip' if dry_run else 'Skipped'} {skipped} with warnings. "
+                "Discard such a letter, or replay it by its ID."
+            )
         for failure in outcome.failed[:_MAX_PRINTED_FAILURES]:
             echo(failure.error, err=True, fg="red" if sys.stderr.isatty() else None)
         if len(outcome.failed) > _MAX_PRINTED_FAILURES:

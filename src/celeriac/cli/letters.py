@@ -28,10 +28,11 @@ from celeriac.cli.output import (
 from celeriac.errors import BrokerError
 from celeriac.message.wire import REASONS
 from celeriac.redaction import sanitize, sanitize_line, to_redacted_json
-from celeriac.units import format_local_time, parse_duration, truncate
+from celeriac.units import format_count, format_local_time, parse_duration, truncate
 
 if TYPE_CHECKING:
     from celeriac.control.letters import DeadLetterService, LetterView
+    from celeriac.control.replaying.warnings import ReplayWarning
     from celeriac.deadletters import CallEdit
     from celeriac.records import Letter, LetterFilter
 
@@ -222,6 +223,7 @@ def require_type(value: Any, kind: type) -> Any:
 _ERROR_CHARS = 72
 _VALUE_CHARS = 4000
 _NAME_CHARS = 14
+_MAX_PRINTED_WARNINGS = 20
 
 
 def summarize_letter_error(letter: Letter) -> str:
@@ -290,6 +292,19 @@ def print_letter_details(view: LetterView) -> None:
     print_name_value_pairs(facts, _NAME_CHARS)
     if error := letter.traceback or letter.error:
         echo(f"\n{error.rstrip()}")
+    if view.warnings:
+        echo("\nBefore you replay it:", bold=True)
+    for warning in view.warnings:
+        echo(f"  {warning.sentence}", fg="yellow")
+
+
+def print_replay_warnings(warnings: Sequence[ReplayWarning]) -> None:
+    """Print the first warnings to standard error."""
+    for warning in warnings[:_MAX_PRINTED_WARNINGS]:
+        echo(f"warning: dead letter {warning.letter[:8]}: {warning.sentence}", err=True, fg="yellow")
+    if len(warnings) > _MAX_PRINTED_WARNINGS:
+        more = format_count(len(warnings) - _MAX_PRINTED_WARNINGS, "more warning")
+        echo(f"… and {more}; --dry-run --json lists all", err=True)
 
 
 def _format_truncated_json(value: Any) -> str:

@@ -387,6 +387,8 @@ def why_command(project: Project, task_id: str, *, live: bool, as_json: bool) ->
         echo(explanation.sentence, bold=True)
         if explanation.disagreement:
             echo(explanation.disagreement, fg="yellow")
+        for warning in explanation.replay_warnings:
+            echo(warning.sentence, fg="yellow")
         facts = readable_facts(explanation, explanation.sentence, explanation.facts)
         print_name_value_pairs({f"  {name} ": value for name, value in facts.items()})
         if explanation.checkpoints is not None and explanation.checkpoints.steps:

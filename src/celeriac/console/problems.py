@@ -30,6 +30,8 @@ MAX_CARDS = 12
 _DOCTOR_TIMEOUT_S = 0.5
 #: The kinds of finding that are about the calls that are waiting for a queue's workers.
 _BACKLOGS = ("wait", "slots", "capacity", "queue-late", "queue-stalled", "queue-flooded")
+#: A button does not show the warnings of the dead letters that it replays.
+_SKIP_WARNED = {"skip_warned": "true"}
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
 _ACTIONS = {
     "terminate": (
@@ -301,6 +303,7 @@ def awaited_call_buttons(call: AwaitedCall | None) -> tuple[Button, ...]:
         question=f"Replay call {call.task_id}? {waiting} Its key continues unless it becomes a dead letter again.",
         permission="replay",
         path=f"/tasks/{quote_path_segment(call.task_id)}/replay",
+        fields=_SKIP_WARNED,
     )
     return replay, skip
 
@@ -327,7 +330,7 @@ def replay_buttons(context: ConsoleContext, subject: Subject | None) -> tuple[Bu
         question=f"Replay {tasks}? They fail again unless the cause has been fixed.",
         permission="replay",
         path=f"/failures/{group.id}/replay",
-        fields={"as_of": repr(group.last_died_at)},
+        fields={"as_of": repr(group.last_died_at), **_SKIP_WARNED},
     )
     return (button,)
 
@@ -363,7 +366,13 @@ def _button_for(context: ConsoleContext, remedy: Remedy) -> Button | None:
     if remedy.action in _ACTIONS:
         permission, route, label, question = _ACTIONS[remedy.action]
         path = route.format(quote_path_segment(remedy.target))
-        return Button(label=label, question=question.format(remedy.target), permission=permission, path=path)
+        return Button(
+            label=label,
+            question=question.format(remedy.target),
+            permission=permission,
+            path=path,
+            fields=_SKIP_WARNED if remedy.action == "replay" else {},
+        )
     kind, _, name = remedy.target.partition(":")
     if kind not in ("queue", "key", "task") or not name:
         kind, name = "task", remedy.target

@@ -6,14 +6,17 @@ import base64
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
 from kombu.exceptions import OperationalError
+from msgspec.structs import replace
 
 from celeriac.compat.python import cached_property
 from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action, describe_by_id_or_count
+from celeriac.control.replaying.warnings import ReplayWarning, find_replay_warnings, group_by_letter
+from celeriac.control.runs import History
 from celeriac.deadletters import (
     CallEdit,
     DeadLetterRecorder,
@@ -42,6 +45,7 @@ from celeriac.message.stubs import has_stored_body
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
+from celeriac.records.letter import OPEN as OPEN  # noqa: PLC0414 - the callers of this module import it here
 from celeriac.runtime import make_dead_letter_callback
 from celeriac.steps.journals.administration import delete_checkpoints_of_letters
 from celeriac.system.clock import SYSTEM, Clock
@@ -52,8 +56,8 @@ from celeriac.units import format_count
 if TYPE_CHECKING:
     from celery import Celery
 
-#: The states of unresolved letters.
-OPEN: tuple[State, ...] = ("waiting", "replaying")
+#: The letters that a replay leaves waiting: none, those with a warning of this kind, or those with any warning.
+Skips = Literal["nothing", "superseded", "warned"]
 _PAGE_SIZE = 200
 _CATCH_UP_S = 5.0
 _RELEASE_CHORDS_S = 20.0
@@ -66,12 +70,14 @@ class LetterView(msgspec.Struct, frozen=True, kw_only=True):
         call: The call, or None if the message cannot be decoded or its stored call cannot be loaded.
         unreadable: The reason why there is no call.
         children: The ids of the letters that its replay produced by failing again.
+        warnings: What has happened since the failure, if the letter is waiting.
     """
 
     letter: Letter
     call: DecodedCall | None
     unreadable: str | None
     children: tuple[str, ...]
+    warnings: tuple[ReplayWarning, ...] = ()
 
 
 class LetterOperationFailure(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,10 +88,36 @@ class LetterOperationFailure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LetterOperationResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The ids of the letters for which an operation succeeded, or would in a dry run, and the failures."""
+    """The ids of the letters for which an operation succeeded, or would in a dry run, and the failures.
+
+    Attributes:
+        skipped: The letters that a replay has left waiting because of their warnings.
+        warnings: What had happened since the failures of the replayed and the skipped letters.
+    """
 
     done: tuple[str, ...]
     failed: tuple[LetterOperationFailure, ...]
+    skipped: tuple[str, ...] = ()
+    warnings: tuple[ReplayWarning, ...] = ()
+
+    @property
+    def warned(self) -> tuple[str, ...]:
+        """The letters in `done` that have warnings."""
+        with_warnings = {warning.letter for warning in self.warnings}
+        return tuple(letter_id for letter_id in self.done if letter_id in with_warnings)
+
+
+class ReplaySelection(NamedTuple):
+    """The letters that a replay would send, in their order, those that it would skip, and the warnings of both."""
+
+    chosen: list[str]
+    skipped: list[str]
+    warnings: list[ReplayWarning]
+
+    @property
+    def warned(self) -> set[str]:
+        """The chosen letters that have warnings."""
+        return {warning.letter for warning in self.warnings}.intersection(self.chosen)
 
 
 def letter_filter(
@@ -123,6 +155,7 @@ class DeadLetterService:
         self._plan = plan
         self._load_app = app
         self._clock = clock
+        self._history = History(plan, clock)
 
     def record_queued_letters(self, timeout_s: float = _CATCH_UP_S) -> int:
         """Move dead letters from their queue to the database, as the recorder does, and return their number.
@@ -198,11 +231,16 @@ class DeadLetterService:
         """
         letter = get_letter_or_raise(self._records, letter_id)
         children = tuple(self._records.ids(LetterFilter(replay_of=letter.id)))
+        call = None
+        unreadable = None
         try:
             call = load_letter_call(letter, self._app)
         except (UnreadableTaskCall, PayloadError) as error:
-            return LetterView(letter=letter, call=None, unreadable=str(error), children=children)
-        return LetterView(letter=letter, call=call, unreadable=None, children=children)
+            unreadable = str(error)
+        warnings = tuple(self.replay_warnings([letter.id]))
+        return LetterView(
+            letter=letter, call=call, unreadable=unreadable, children=children, warnings=warnings
+        )
 
     def find(self, letter_id: str) -> Letter:
         """Return the dead letter with this id.
@@ -312,6 +350,41 @@ class DeadLetterService:
         """Put the children of a `call` before their parents, which then wait for them."""
         return children_first(self._records, ids)
 
+    def replay_warnings(self, ids: Sequence[str]) -> list[ReplayWarning]:
+        """Return what has happened since these letters failed, as if each were replayed by itself."""
+        return find_replay_warnings(self._app, self._records, self._history, ids)
+
+    def select_for_replay(
+        self, ids: Sequence[str], skips: Skips, from_step: str | None = None
+    ) -> ReplaySelection:
+        """Decide which of these letters to replay together."""
+        ordered = self.order_for_replay(ids)
+        by_letter = group_by_letter(self.replay_warnings(ordered))
+        selection = ReplaySelection([], [], [])
+        chosen: set[str] = set()
+        for letter_id in ordered:
+            warnings = by_letter.get(letter_id, [])
+            if dead_children := [warning.task_id for warning in warnings if warning.kind == "child"]:
+                # A replay from an earlier step sends new children.
+                settled = set(dead_children) if from_step else self._tasks_among(chosen, dead_children)
+                warnings = [each for each in warnings if each.kind != "child" or each.task_id not in settled]
+            if any(skips in ("warned", warning.kind) for warning in warnings):
+                selection.skipped.append(letter_id)
+            else:
+                selection.chosen.append(letter_id)
+                chosen.add(letter_id)
+            selection.warnings.extend(warnings)
+        return selection
+
+    def _tasks_among(self, letter_ids: set[str], task_ids: Sequence[str | None]) -> set[str | None]:
+        """Return those tasks whose waiting letter has one of these ids."""
+        found: set[str | None] = set()
+        for start in range(0, len(task_ids), _PAGE_SIZE):
+            chunk = tuple(filter(None, task_ids[start : start + _PAGE_SIZE]))
+            letters = self._records.find_for_list(LetterFilter(task_ids=chunk, states=OPEN), 2 * len(chunk))
+            found.update(letter.task_id for letter in letters if letter.id in letter_ids)
+        return found
+
     def replay(
         self,
         ids: Sequence[str],
@@ -321,12 +394,14 @@ class DeadLetterService:
         dry_run: bool = False,
         change: CallEdit | None = None,
         from_step: str | None = None,
+        skips: Skips = "superseded",
         on_progress: Callable[[], object] = lambda: None,
     ) -> LetterOperationResult:
         """Send the tasks of these dead letters again, continuing after any failure.
 
         See `DeadLetterReplayer.replay` for `queue`, `force` and `from_step`. With `change`, the letters are edited
-        first as by `edit_all`, and only those that were edited are replayed.
+        first as by `edit_all`, and only those that were edited are replayed. The letters that `skips` names stay
+        waiting, and do not count as failures.
 
         Raises:
             LetterError: If the plan does not declare `queue`.
@@ -346,10 +421,30 @@ class DeadLetterService:
                 force=force,
                 dry_run=dry_run,
                 from_step=from_step,
+                skips=skips,
                 on_progress=on_progress,
             )
-            return LetterOperationResult(done=sent.done, failed=edited.failed + sent.failed)
-        ids = self.order_for_replay(ids)
+            return replace(sent, failed=edited.failed + sent.failed)
+        selection = self.select_for_replay(ids, skips, from_step)
+        for _ in selection.skipped:
+            on_progress()
+        outcome = self._replay_chosen(
+            selection.chosen, queue, from_step, on_progress, force=force, dry_run=dry_run
+        )
+        failed = {failure.letter for failure in outcome.failed}
+        warnings = tuple(warning for warning in selection.warnings if warning.letter not in failed)
+        return replace(outcome, skipped=tuple(selection.skipped), warnings=warnings)
+
+    def _replay_chosen(
+        self,
+        ids: Sequence[str],
+        queue: str | None,
+        from_step: str | None,
+        on_progress: Callable[[], object],
+        *,
+        force: bool,
+        dry_run: bool,
+    ) -> LetterOperationResult:
         replayer = DeadLetterReplayer(self._app, self._records, self._clock)
         try:
             if dry_run:
@@ -430,8 +525,9 @@ class DeadLetterService:
         return fields
 
     def close(self) -> None:
-        """Close the database connection."""
+        """Close the database connections."""
         self._records.close()
+        self._history.close()
 
     @cached_property
     def _records(self) -> DeadLetterStore:

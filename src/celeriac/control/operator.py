@@ -20,6 +20,7 @@ from celeriac.control.listing.letter_arguments import DeadLetter
 from celeriac.control.listing.search import TaskQuery, TaskSearchPage, open_search
 from celeriac.control.policies.breakers import BreakerReport, list_breaker_reports, reset_breaker
 from celeriac.control.policies.limits import LimitReport, override_limit, read_limit_usage_reports
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.control.runs import History, key_headers, run_filter
 from celeriac.control.scheduling.occurrences import Occurrence
 from celeriac.control.scheduling.schedules import ScheduleReport, ScheduleService
@@ -157,10 +158,23 @@ class Operator:
             page = letters.page(wanted, _checked_limit(limit))
         return [DeadLetter.of(letter, self._app) for letter in page]
 
-    def replay(self, ids: str | Iterable[str], *, queue: str | None = None) -> LetterOperationResult:
-        """Send the tasks of dead letters again, to their own queue or to `queue`. `ids` are letter ids."""
+    def replay_warnings(self, ids: str | Iterable[str]) -> list[ReplayWarning]:
+        """Return what has happened since dead letters failed, such as an errback. `ids` are letter ids."""
         with self._open_letters() as letters:
-            return letters.replay(_ids(ids), queue=queue)
+            return letters.select_for_replay(_ids(ids), "nothing").warnings
+
+    def replay(
+        self, ids: str | Iterable[str], *, queue: str | None = None, force: bool = False
+    ) -> LetterOperationResult:
+        """Send the tasks of dead letters again, to their own queue or to `queue`. `ids` are letter ids.
+
+        A scheduled run that a backfill has superseded is skipped. `force` replays it too, as well as a task that may
+        have been sent or has succeeded since.
+        """
+        with self._open_letters() as letters:
+            return letters.replay(
+                _ids(ids), queue=queue, force=force, skips="nothing" if force else "superseded"
+            )
 
     def discard(self, ids: str | Iterable[str]) -> LetterOperationResult:
         """Discard dead letters permanently. `ids` are letter ids."""

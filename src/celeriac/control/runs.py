@@ -9,7 +9,6 @@ from datetime import timedelta
 import msgspec
 
 from celeriac.compat.python import cached_property
-from celeriac.control.letters import OPEN
 from celeriac.errors import RecordsError
 from celeriac.flow.identity import key_text, short_sha256_digest
 from celeriac.pending.states import state_word
@@ -30,6 +29,7 @@ from celeriac.records import (
     without_blocked_starts,
 )
 from celeriac.records.key_match import KeyMatch, digest_key
+from celeriac.records.letter import OPEN
 from celeriac.system.clock import SYSTEM, Clock
 
 #: The states that `--failed` selects.

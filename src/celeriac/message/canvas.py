@@ -21,6 +21,63 @@ class _Stage(NamedTuple):
     signature: Any
 
 
+class LinkedErrback(NamedTuple):
+    """A task that a failure calls.
+
+    Attributes:
+        followed_by: The later tasks, if it starts a workflow.
+        is_of_chord: Whether it is linked to the body of a chord that contains the failing task.
+    """
+
+    task: str
+    followed_by: tuple[str, ...] = ()
+    is_of_chord: bool = False
+    chord_body_id: str | None = None
+
+
+def linked_errbacks(canvas: Mapping[str, Any]) -> list[LinkedErrback]:
+    """Return the errbacks of a task and of the chords that contain it. A malformed canvas has none."""
+    try:
+        errbacks = list(_first_errback_tasks(canvas.get("errbacks")))
+        for body in _enclosing_chord_bodies(canvas):
+            for linked in _signatures_with_errbacks(body):
+                errbacks += [
+                    errback._replace(is_of_chord=True, chord_body_id=_option(linked, "task_id"))
+                    for errback in _first_errback_tasks(_option(linked, "link_error"))
+                ]
+    except _MALFORMED:
+        return []
+    # Celery copies the errbacks of a chain or a chord to its parts.
+    distinct: dict[tuple[str, tuple[str, ...]], LinkedErrback] = {}
+    for errback in errbacks:
+        distinct.setdefault((errback.task, errback.followed_by), errback)
+    return list(distinct.values())[:MAX_STEPS]
+
+
+def _first_errback_tasks(links: Any) -> Iterator[LinkedErrback]:
+    if isinstance(links, Mapping | str):
+        links = [links]
+    for link in links or ():
+        steps: dict[tuple[int, str], Step] = {}
+        _add_signature_steps({"task": link} if isinstance(link, str) else link, 0, steps)
+        later = tuple(name for stage, name in steps if stage > 0)[:MAX_STEPS]
+        yield from (LinkedErrback(name, later) for stage, name in steps if stage == 0)
+
+
+def _enclosing_chord_bodies(canvas: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
+    # If a chain is in a chord, its last step has the body. Celery stores that step first.
+    chain = canvas.get("chain")
+    body = canvas.get("chord") or (_option(chain[0], "chord") if chain else None)
+    if body:
+        yield body
+        yield from _enclosing_chord_bodies(body.get("options") or {})
+
+
+def _signatures_with_errbacks(body: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Return the signatures whose errbacks a failed chord calls: its body, and the members of one that is a group."""
+    return [body, *body["kwargs"]["tasks"]] if body.get("subtask_type") == "group" else [body]
+
+
 def upcoming_canvas_tasks(body: object) -> list[Step]:
     """Return the tasks that will be sent after this one succeeds. A malformed canvas gives an empty list."""
     steps: dict[tuple[int, str], Step] = {}

@@ -20,6 +20,8 @@ from celeriac.system.patterns import LazyPattern
 
 State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
+#: The states of unresolved letters.
+OPEN: tuple[State, ...] = ("waiting", "replaying")
 
 
 class Letter(msgspec.Struct, frozen=True, kw_only=True):

@@ -156,6 +156,33 @@ answer["makemigrations"] = call_command("makemigrations", "celeriac", check=True
     assert site.worker.stop() == 0
 
 
+def test_a_replay_with_warnings_is_confirmed_first(project):
+    made = DjangoSite(project())
+    made.migrate()
+    seen = made.ask(
+        BROWSE
+        + """
+import json
+from celeriac.records import DeadLetterStore, Letter
+from celeriac.integrations.django.project import project_plan
+DeadLetterStore(project_plan().state, project_plan().folder).insert_letters([
+    Letter(id=name, reason="failed", queue="default", died_at=1e9, task="shop.ship", task_id=name,
+           headers={"task": "shop.ship", "id": name}, content_type="application/json", content_encoding="utf-8",
+           body=json.dumps([[], {}, {"errbacks": errbacks}]).encode())
+    for name, errbacks in [("refunded", [{"task": "<shop.refund>"}]), ("plain", None)]
+])
+page, warning = f"{LIST}refunded/change/", "called the errback &lt;shop.refund&gt;"
+answer = {"shown": warning in viewer.get(page).content.decode()}
+bulk = operator.post(LIST, {"action": "replay", "_selected_action": ids()}).content.decode()
+answer["counted"] = warning in bulk and "1 of the dead letters to replay has warnings" in bulk
+answer["asked"] = [warning in operator.post(page, {"_replay": "1"}).content.decode(), len(ids())]
+operator.post(page, {"_replay": "1", "confirmed": "1"})
+answer["left"] = ids()
+"""
+    )
+    assert seen == {"shown": True, "counted": True, "asked": [True, 2], "left": ["plain"]}
+
+
 @pytest.mark.full
 def test_long_lists_are_paginated_and_a_corrupt_store_is_reported(project):
     made = DjangoSite(project())

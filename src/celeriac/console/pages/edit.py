@@ -17,6 +17,7 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import authorize_and_audit_reveal, find_task_dead_letters, task_page_path
+from celeriac.console.replaying import SKIP_WARNED_FIELD
 from celeriac.control.access.arguments import is_same_json_value, mask_arguments, restore_masked_values
 from celeriac.control.acting import audited_action
 from celeriac.control.actions.steps import choose_replay_start
@@ -53,7 +54,11 @@ def show_edit_form(context: ConsoleContext, request: PageRequest) -> PageContent
         args, kwargs, is_masked = call.args, call.kwargs, False
     return PageContent(
         EditView(id=request.path["task"], letter=letter.id, task=call.task, args=args, kwargs=kwargs),
-        {"is_masked": is_masked, "as_text": lambda value: json.dumps(value, indent=2, ensure_ascii=False)},
+        {
+            "warnings": context.letters.replay_warnings([letter.id]),
+            "is_masked": is_masked,
+            "as_text": lambda value: json.dumps(value, indent=2, ensure_ascii=False),
+        },
     )
 
 
@@ -72,15 +77,25 @@ def replay_dead_letter(context: ConsoleContext, request: PageRequest) -> ActionR
         request.form.get("from_step") or None,
         from_start=request.bool_parameter("from_start"),
     )
+    if request.bool_parameter("skip_warned") and (warnings := context.letters.replay_warnings([letter.id])):
+        raise ConsoleError(
+            "CONSOLE-070",
+            f"The task was not replayed, because it has a warning. {warnings[0].sentence}",
+            fix='open the task\'s page again, and choose "Replay anyway" or "Discard"',
+        )
     if change is not None:
         # Validates the queue, so that a failed request does not leave the edit behind.
         context.letters.replay([], queue=queue, dry_run=True)
         context.letters.edit(letter.id, change)
-    _raise_if_replay_or_discard_failed(context.letters.replay([letter.id], queue=queue, from_step=start))
+    outcome = context.letters.replay([letter.id], queue=queue, from_step=start, skips="nothing")
+    _raise_if_replay_or_discard_failed(outcome)
+    data: dict[str, Any] = {"letter": letter.id, "edited": change is not None}
+    if outcome.warnings:
+        data["warnings"] = outcome.warnings
     return ActionResult(
         "Replayed." if change is None else "Edited and replayed.",
         task_page_path(request.path["task"]),
-        {"letter": letter.id, "edited": change is not None},
+        data,
     )
 
 
@@ -174,6 +189,7 @@ SECTION = ConsoleSection(
                 "from_start": "If true, run all steps of a resumable task again.",
                 "letter": "Fail unless this is still the task's current dead letter.",
                 "id": "Ignored, so that the document from the edit page can be sent back whole.",
+                **SKIP_WARNED_FIELD,
             },
             form=_FORM,
             stays=True,

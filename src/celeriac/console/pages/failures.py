@@ -24,11 +24,18 @@ from celeriac.console.page import (
 )
 from celeriac.console.reads import Faults
 from celeriac.console.rendering import format_failure_title, quote_path_segment
+from celeriac.console.replaying import (
+    CHECKED_LETTERS,
+    SKIP_WARNED_FIELD,
+    read_replay_warnings,
+    skips_of_bulk_replay,
+)
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.actions.bulk import LetterVerb, make_letter_replay_or_discard_job
 from celeriac.control.actions.skipping import count_waiting_calls
 from celeriac.control.letters import OPEN
 from celeriac.control.listing.failures import RECENT_FAILURES, FailureGroup, count_messages, last_message
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.deadletters import CallEdit
 from celeriac.message.user_data import ErrorMessage, Public, Traceback
 from celeriac.records import FailureSummary, Letter, LetterFilter
@@ -108,6 +115,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
         after: Pass this as `after` to get the next page.
         keys: The most frequent keys.
         problem: Why the application does not accept the call of the newest dead letter.
+        replay_warnings: What has happened since its newest dead letters failed.
     """
 
     id: Public[str]
@@ -125,6 +133,7 @@ class FaultView(msgspec.Struct, frozen=True, kw_only=True):
     problem: Public[str | None] = None
     messages: tuple[FailureMessage, ...] = ()
     keys: tuple[FailedKey, ...] = ()
+    replay_warnings: tuple[ReplayWarning, ...] = ()
 
 
 def list_failure_groups(context: ConsoleContext, _: PageRequest) -> PageContent:
@@ -184,6 +193,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
         tasks=tuple(_failed_task_row(context, privacy, letter) for letter in page[:_PAGE_SIZE]),
         after=page[_PAGE_SIZE - 1].id if len(page) > _PAGE_SIZE else None,
         problem=reads.read_replay_problem(context, newest.id).value if newest.state in OPEN else None,
+        replay_warnings=tuple(read_replay_warnings(context, wanted).value or ()),
     )
     hour_ago = int(time.time()) - 3600
     recent = (
@@ -192,6 +202,7 @@ def show_failure_group(context: ConsoleContext, request: PageRequest) -> PageCon
     extra = {
         "recent": recent,
         "hour_ago": hour_ago,
+        "checked_letters": CHECKED_LETTERS,
         "keys_read": _KEYS_READ,
         "waiting_calls": _describe_calls_behind_group(context, wanted),
     }
@@ -317,6 +328,7 @@ def replay_or_discard_failure_group(
         dry_run=dry_run,
         queue=request.form.get("to") or None,
         change=change,
+        skips=skips_of_bulk_replay(request),
     )
     started = context.operations.start(
         verb,
@@ -325,7 +337,7 @@ def replay_or_discard_failure_group(
         f"/failures/{quote_path_segment(request.path['fault'])}",
     )
     operation = context.operations.wait(started.id, _WAIT_S)
-    if operation.state != "done" or operation.failed or dry_run:
+    if operation.state != "done" or operation.failed or operation.warnings or dry_run:
         return ActionResult("", f"/operations/{operation.id}", operation)
     return ActionResult(
         f"{verb.capitalize()}ed {format_count(operation.done, 'task')}.", "/failures", operation
@@ -366,6 +378,7 @@ SECTION = ConsoleSection(
                 "to": "A queue to use instead of the original one.",
                 "since": 'Skip tasks that failed before this time or duration, such as "1h".',
                 **AS_OF_FIELD,
+                **SKIP_WARNED_FIELD,
             },
         ),
         ActionRoute(

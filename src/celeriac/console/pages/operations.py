@@ -13,8 +13,10 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
+from celeriac.control.actions.bulk import make_letter_replay_or_discard_job
 from celeriac.control.actions.operations import Operation
 from celeriac.message.user_data import Masked
+from celeriac.records import LetterFilter
 
 
 class OperationList(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,6 +46,20 @@ def stop_bulk_operation(context: ConsoleContext, request: PageRequest) -> Action
     operation = _visible(context, request, context.operations.wait(operation_id, 2.0))
     message = "" if operation.is_over else "Stopping after the current batch."
     return ActionResult(message, f"/operations/{operation_id}", operation)
+
+
+def replay_skipped_letters(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Replay the dead letters that a bulk replay has skipped because of their warnings."""
+    earlier = context.operations.get(request.path["operation"])
+    wanted = LetterFilter(ids=earlier.skipped_letters, states=("waiting",))
+    work = make_letter_replay_or_discard_job(
+        context.plan, context.letters, "replay", wanted, queue=earlier.queue, skips="nothing"
+    )
+    started = context.operations.start(
+        "replay", f"tasks skipped by bulk action {earlier.id}", work, earlier.back
+    )
+    operation = _visible(context, request, context.operations.wait(started.id, 1.0))
+    return ActionResult("", f"/operations/{started.id}", operation)
 
 
 def _visible(context: ConsoleContext, request: PageRequest, operation: Operation) -> Operation:
@@ -76,6 +92,12 @@ SECTION = ConsoleSection(
             None,
             stop_bulk_operation,
             'Stop a bulk action. Stopping another user\'s requires the "stop" permission',
-        )
+        ),
+        ActionRoute(
+            "/operations/{operation}/replay",
+            "replay",
+            replay_skipped_letters,
+            "Replay the `skipped_letters` of a bulk replay in the background, despite their warnings",
+        ),
     ],
 )

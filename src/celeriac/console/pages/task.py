@@ -28,6 +28,7 @@ from celeriac.console.problems import (
     link_to,
 )
 from celeriac.console.rendering import quote_path_segment, truncate_to_one_line
+from celeriac.console.replaying import read_replay_warnings
 from celeriac.console.timeline import TimelineEvent, build_timeline
 from celeriac.console.values import name_arguments
 from celeriac.control import cancelling
@@ -51,6 +52,7 @@ from celeriac.control.listing.approvals import Approval, describe_approval
 from celeriac.control.listing.following import CanvasTasks, follow_ids
 from celeriac.control.listing.membership import upcoming_steps
 from celeriac.control.listing.workflows import NOT_RECEIVED, Workflow
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.control.runs import lifecycle_state
 from celeriac.deadletters import CallEdit, DecodedCall
 from celeriac.doctor import Remedy, Subject
@@ -114,6 +116,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
         troubles: The parts of the page that could not be loaded, with the reasons.
         awaited_call: The call that has stopped its ordered key: this one, or an earlier one.
         workflow: The workflow, if the id is that of a group, of a step that has not been sent, or of the last step.
+        replay_warnings: What has happened since the dead letter that holds it up failed.
     """
 
     id: Public[str]
@@ -147,6 +150,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     troubles: Public[dict[str, str]]
     awaited_call: AwaitedCall | None = None
     workflow: Workflow | None = None
+    replay_warnings: tuple[ReplayWarning, ...] = ()
 
 
 class _StoredTaskData:
@@ -228,6 +232,13 @@ class _StoredTaskData:
             return False
         parent = self._read("history", parent_id, lambda: self._context.history.get(parent_id))
         return parent is not None and any(step.task_id == self.id for step in upcoming_steps(parent))
+
+    def read_replay_warnings(self) -> tuple[ReplayWarning, ...]:
+        if self.letter and self.letter.state in OPEN:
+            reading = read_replay_warnings(self._context, LetterFilter(ids=(self.letter.id,)))
+            warnings = self._note_error("replay warnings", reading)
+            return tuple(warnings or ())
+        return self.answer.replay_warnings if self.answer else ()
 
     def read_awaited_call(self) -> AwaitedCall | None:
         pending, letter = self.pending, self.letter
@@ -369,6 +380,7 @@ def _build_view(
         group_id=described.group_id,
         awaited_call=task_data.read_awaited_call(),
         workflow=task_data.read_workflow(),
+        replay_warnings=task_data.read_replay_warnings(),
         troubles=task_data.errors,
     )
 
@@ -457,6 +469,9 @@ def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
         is_unfinished = view.workflow.unfinished > 0 and not is_ended_step
     awaited = view.awaited_call
     buttons = awaited_call_buttons(awaited)
+    if view.letter and view.replay_warnings:
+        # The page asks with a form of its own.
+        buttons = tuple(button for button in buttons if button.permission != "replay")
     if not buttons and answer and answer.next_step:
         buttons = _unblocking_buttons(context, pending)
     return {

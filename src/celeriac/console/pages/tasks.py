@@ -23,6 +23,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.pages.task import authorize_and_audit_reveal
 from celeriac.console.pages.workflows import draw_workflow, read_workflow_with_id
+from celeriac.console.replaying import SKIP_WARNED_FIELD, skips_of_bulk_replay
 from celeriac.console.search_box import format_search, format_term, parse_search
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.actions.bulk import (
@@ -256,7 +257,9 @@ def replay_matching_tasks(context: ConsoleContext, request: PageRequest) -> Acti
         context,
         request,
         "replay",
-        make_task_replay_or_discard_job(context.plan, context.letters, "replay", select),
+        make_task_replay_or_discard_job(
+            context.plan, context.letters, "replay", select, skips_of_bulk_replay(request)
+        ),
     )
 
 
@@ -525,7 +528,7 @@ SECTION = ConsoleSection(
             "replay",
             replay_matching_tasks,
             "Replay the matching dead tasks in the background",
-            _SELECTION,
+            {**_SELECTION, **SKIP_WARNED_FIELD},
         ),
         ActionRoute(
             "/tasks/discard",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from functools import partial
@@ -19,7 +20,8 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.rendering import quote_path_segment
+from celeriac.console.rendering import quote_path_segment, truncate_to_one_line
+from celeriac.console.replaying import SKIP_WARNED_FIELD, read_replay_warnings, skips_of_bulk_replay
 from celeriac.control.actions.workflows import cancel_workflow, replay_workflow
 from celeriac.control.listing.membership import (
     MAX_RUNS,
@@ -34,22 +36,27 @@ from celeriac.control.listing.workflows import (
     NOT_SENT,
     Node,
     Workflow,
-    add_queued_and_lost_tasks,
     build_workflow,
+    complete_workflow,
     find_recorded_members,
     read_workflow,
 )
+from celeriac.control.replaying.errbacks import Errback
 from celeriac.errors import AppError, ConsoleError
 from celeriac.message.user_data import Public
 from celeriac.pending.states import UNFINISHED
-from celeriac.records import RunRecord
+from celeriac.records import LetterFilter, RunRecord
 
 _MAX_WORKFLOWS = 50
 #: The number of tasks that the list is built from, without and with a filter.
 _SAMPLED_RUNS, _FILTERED_RUNS = 500, 2000
 _STATES = ("failed", "unfinished", "succeeded")
-#: The size and spacing of the boxes, in pixels.
+#: The least size of a box and the spacing of the boxes, in pixels.
 _WIDTH, _HEIGHT, _GAP_X, _GAP_Y = 210, 46, 60, 18
+#: The room for one character and for one more line of a name, and the margins beside it, in pixels.
+_CHAR_WIDTH, _LINE_HEIGHT, _MARGINS = 7.5, 16, 20
+#: A longer name continues on another line.
+_LINE_CHARS = 40
 
 
 class WorkflowLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,23 +84,27 @@ class WorkflowList(msgspec.Struct, frozen=True, kw_only=True):
     unseen: Public[tuple[str, ...]] = ()
 
 
-class NodePosition(NamedTuple):
-    """The position of a step in the drawing."""
+class Box(NamedTuple):
+    """A step or an errback in the drawing, with the lines of its name."""
 
     x: int
     y: int
-    node: Node
+    width: int
+    lines: list[str]
+    subject: Node | Errback
 
 
 class Drawing(NamedTuple):
     """The graph of a workflow, in pixels. Each edge has the coordinates of its two ends."""
 
-    boxes: list[NodePosition]
+    boxes: list[Box]
     edges: list[tuple[int, int, int, int]]
+    errback_boxes: list[Box]
+    errback_edges: list[tuple[int, int, int, int]]
     width: int
     height: int
-    box_width: int = _WIDTH
-    box_height: int = _HEIGHT
+    box_height: int
+    line_height: int = _LINE_HEIGHT
 
 
 class StepBar(NamedTuple):
@@ -186,10 +197,12 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
     recorded = build_workflow(context.history, member_id)
     current = context.cached_read(
         ("workflow", member_id, recorded.count, recorded.seen_at),
-        lambda: add_queued_and_lost_tasks(context.plan, context.app(), recorded),
+        lambda: complete_workflow(context.plan, context.app(), context.history, recorded),
     )
     graph = current.value or recorded
     bars = _lay_out_time_bars(graph.nodes, time.time())
+    failed = tuple(node.task_id for node in graph.nodes if node.has_failed)
+    waiting = LetterFilter(task_ids=failed, states=("waiting",))
     return PageContent(
         graph,
         {
@@ -197,6 +210,7 @@ def show_workflow(context: ConsoleContext, request: PageRequest) -> PageContent:
             "bars": bars,
             "total_s": max((bar.offset_s + bar.wait_s + bar.run_s for bar in bars), default=0.0),
             "live_error": current.error,
+            "warnings": read_replay_warnings(context, waiting).value or [],
             "unsent": graph.count_tasks(NOT_SENT),
         },
     )
@@ -214,18 +228,27 @@ def read_workflow_with_id(
 
 
 def draw_workflow(workflow: Workflow) -> Drawing:
-    """Lay out the graph of a workflow."""
-    boxes = _lay_out_graph_nodes(workflow.nodes)
-    edges = [
-        (boxes[before].x + _WIDTH, boxes[before].y + _HEIGHT // 2, box.x, box.y + _HEIGHT // 2)
-        for box in boxes.values()
-        for before in box.node.after
-    ]
+    """Lay out the graph of a workflow, with one column for each depth. An errback follows the step that has failed."""
+    nodes = workflow.nodes
+    by_task_id = {node.task_id: node for node in nodes}
+    failed = [by_task_id[errback.failed_id] for errback in workflow.errbacks]
+    depths = [*(node.depth for node in nodes), *(node.depth + 1 for node in failed)]
+    boxes, box_height = _lay_out_boxes([*nodes, *workflow.errbacks], depths)
+    step_boxes, errback_boxes = boxes[: len(nodes)], boxes[len(nodes) :]
+
+    def edge(start: Box, end: Box) -> tuple[int, int, int, int]:
+        return start.x + start.width, start.y + box_height // 2, end.x, end.y + box_height // 2
+
     return Drawing(
-        boxes=list(boxes.values()),
-        edges=edges,
-        width=max(box.x for box in boxes.values()) + _WIDTH + 2,
-        height=max(box.y for box in boxes.values()) + _HEIGHT + 2,
+        boxes=step_boxes,
+        edges=[edge(boxes[before], boxes[node.number]) for node in nodes for before in node.after],
+        errback_boxes=errback_boxes,
+        errback_edges=[
+            edge(boxes[node.number], box) for node, box in zip(failed, errback_boxes, strict=True)
+        ],
+        width=max(box.x + box.width for box in boxes) + 2,
+        height=max(box.y for box in boxes) + box_height + 2,
+        box_height=box_height,
     )
 
 
@@ -235,7 +258,7 @@ def _act_on_workflow(verb: str, context: ConsoleContext, request: PageRequest) -
     if name is None:
         raise not_found_error(f'A workflow that includes the task "{member_id}"', "Workflows page")
     job = (
-        partial(replay_workflow, plan, history, context.letters, member_id)
+        partial(replay_workflow, plan, history, context.letters, member_id, skips_of_bulk_replay(request))
         if verb == "replay"
         else partial(cancel_workflow, plan, context.app(), history, member_id)
     )
@@ -262,16 +285,36 @@ def _lay_out_time_bars(nodes: tuple[Node, ...], now: float) -> list[StepBar]:
     return bars
 
 
-def _lay_out_graph_nodes(nodes: tuple[Node, ...]) -> dict[int, NodePosition]:
-    """Compute the pixel position of each workflow step, using one column for each depth in the graph."""
+def _lay_out_boxes(subjects: list[Node | Errback], depths: list[int]) -> tuple[list[Box], int]:
+    """Return a box for each subject, and their common height. Each column is as wide as its longest name."""
+    names = [_wrap_name(subject.task) for subject in subjects]
+    height = _HEIGHT + (max(map(len, names)) - 1) * _LINE_HEIGHT
+    widths = dict.fromkeys(sorted(depths), _WIDTH)
+    for lines, depth in zip(names, depths, strict=True):
+        widths[depth] = max(widths[depth], round(max(map(len, lines)) * _CHAR_WIDTH) + _MARGINS)
+    lefts = {}
+    left = 1
+    for depth, width in widths.items():
+        lefts[depth] = left
+        left += width + _GAP_X
     rows: Counter[int] = Counter()
-    boxes = {}
-    for node in nodes:
-        boxes[node.number] = NodePosition(
-            node.depth * (_WIDTH + _GAP_X) + 1, rows[node.depth] * (_HEIGHT + _GAP_Y) + 1, node
-        )
-        rows[node.depth] += 1
-    return boxes
+    boxes = []
+    for subject, lines, depth in zip(subjects, names, depths, strict=True):
+        boxes.append(Box(lefts[depth], rows[depth] * (height + _GAP_Y) + 1, widths[depth], lines, subject))
+        rows[depth] += 1
+    return boxes, height
+
+
+def _wrap_name(name: str) -> list[str]:
+    """Split a task's name into lines, after a dot where possible."""
+    lines = [""]
+    for part in re.findall(
+        rf"[^.]{{0,{_LINE_CHARS - 1}}}\.|[^.]{{1,{_LINE_CHARS}}}", truncate_to_one_line(name)
+    ):
+        if len(lines[-1]) + len(part) > _LINE_CHARS:
+            lines.append("")
+        lines[-1] += part
+    return lines
 
 
 SECTION = ConsoleSection(
@@ -298,10 +341,18 @@ SECTION = ConsoleSection(
         ),
     ],
     [
-        ActionRoute(f"/workflows/{{root}}/{verb}", verb, partial(_act_on_workflow, verb), summary)
-        for verb, summary in (
-            ("replay", "Replay a workflow's dead tasks in the background"),
-            ("cancel", "Cancel a workflow's unfinished tasks and later steps in the background"),
-        )
+        ActionRoute(
+            "/workflows/{root}/replay",
+            "replay",
+            partial(_act_on_workflow, "replay"),
+            "Replay a workflow's dead tasks in the background",
+            SKIP_WARNED_FIELD,
+        ),
+        ActionRoute(
+            "/workflows/{root}/cancel",
+            "cancel",
+            partial(_act_on_workflow, "cancel"),
+            "Cancel a workflow's unfinished tasks and later steps in the background",
+        ),
     ],
 )

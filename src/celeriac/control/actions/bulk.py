@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from celeriac.control import cancelling
 from celeriac.control.acting import audited_action
 from celeriac.control.actions.operations import OperationProgress, OperationStopped
-from celeriac.control.letters import DeadLetterService, LetterOperationResult
+from celeriac.control.letters import DeadLetterService, LetterOperationResult, Skips
 from celeriac.deadletters import CallEdit
 from celeriac.plan import Plan
 from celeriac.records import LetterFilter
@@ -35,6 +35,7 @@ def make_letter_replay_or_discard_job(
     dry_run: bool = False,
     queue: str | None = None,
     change: CallEdit | None = None,
+    skips: Skips = "superseded",
 ) -> BulkJob:
     """Return an operation that replays or discards the matching dead letters, oldest first.
 
@@ -46,15 +47,15 @@ def make_letter_replay_or_discard_job(
         dry_run: Only check whether the action is possible.
         queue: Replay to this queue instead of the original one.
         change: Edit each letter before replaying it. The caller must check the permission to edit.
+        skips: The letters that a replay leaves waiting.
     """
 
     def replay_or_discard_in_batches(progress: OperationProgress) -> None:
         with nullcontext() if dry_run else audit_operation(plan, progress):
             for batch in _batches_until_stopped(letters.order_for_replay(letters.matching(wanted)), progress):
                 if verb == "replay":
-                    _add_outcome_to_progress(
-                        letters.replay(batch, queue=queue, dry_run=dry_run, change=change), progress
-                    )
+                    outcome = letters.replay(batch, queue=queue, dry_run=dry_run, change=change, skips=skips)
+                    _add_outcome_to_progress(outcome, progress, queue)
                 else:
                     _add_outcome_to_progress(letters.discard(batch, dry_run=dry_run), progress)
 
@@ -62,7 +63,11 @@ def make_letter_replay_or_discard_job(
 
 
 def make_task_replay_or_discard_job(
-    plan: Plan, letters: DeadLetterService, verb: LetterVerb, select: TaskIdSelector
+    plan: Plan,
+    letters: DeadLetterService,
+    verb: LetterVerb,
+    select: TaskIdSelector,
+    skips: Skips = "superseded",
 ) -> BulkJob:
     """Return an operation that replays or discards the unresolved dead letters of the selected tasks."""
 
@@ -76,7 +81,8 @@ def make_task_replay_or_discard_job(
             ]
             for batch in _batches_until_stopped(letters.order_for_replay(ids), progress):
                 _add_outcome_to_progress(
-                    letters.replay(batch) if verb == "replay" else letters.discard(batch), progress
+                    letters.replay(batch, skips=skips) if verb == "replay" else letters.discard(batch),
+                    progress,
                 )
 
     return replay_or_discard_in_batches
@@ -123,6 +129,8 @@ def audit_operation(plan: Plan, progress: OperationProgress) -> Iterator[None]:
             f"{format_count(operation.total or 0, 'task')}, "
             f"{format_count(operation.failed, 'failure')}"
         )
+        if operation.skipped:
+            entry.outcome += f", {operation.skipped:,} skipped"
     if is_stopped:
         raise OperationStopped
 
@@ -141,7 +149,10 @@ def _batches_until_stopped(ids: Sequence[str], progress: OperationProgress) -> I
         yield ids[start : start + _BATCH]
 
 
-def _add_outcome_to_progress(outcome: LetterOperationResult, progress: OperationProgress) -> None:
+def _add_outcome_to_progress(
+    outcome: LetterOperationResult, progress: OperationProgress, queue: str | None = None
+) -> None:
     progress.advance(len(outcome.done))
+    progress.record_warnings(outcome, queue)
     for failure in outcome.failed:
         progress.record_failure(failure.error)

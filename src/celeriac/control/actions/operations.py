@@ -18,6 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.control.acting import audited_action, current_actor, require_permission
+from celeriac.control.letters import LetterOperationResult
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.coordination import ABSENT, Coordination, open_coordination
 from celeriac.errors import CeleriacError, ConsoleError
 from celeriac.message.user_data import Public, Target
@@ -33,6 +35,8 @@ _LISTED_MAX = 50
 _MAX_WRITE_ATTEMPTS = 50
 #: The number of error messages that an operation stores. Further errors are only counted.
 _ERRORS_MAX = 20
+_WARNINGS_MAX = 20
+_SKIPPED_MAX = 1000
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,6 +50,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         failed: The number of items that have failed.
         errors: The error messages of the first failures.
         back: The page from which the operation was started.
+        warned: The number of replayed tasks that had warnings.
+        skipped: The number of dead letters that a replay has left waiting because of their warnings.
+        skipped_letters: The ids of the first of those.
+        warnings: The first warnings.
+        queue: The queue that a replay was asked to use.
     """
 
     id: Public[str]
@@ -60,6 +69,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     failed: int = 0
     errors: tuple[str, ...] = ()
     back: Target[str] = ""
+    warned: int = 0
+    skipped: int = 0
+    skipped_letters: Public[tuple[str, ...]] = ()
+    warnings: tuple[ReplayWarning, ...] = ()
+    queue: Public[str | None] = None
 
     @property
     def is_over(self) -> bool:
@@ -94,6 +108,18 @@ class OperationProgress:
         """Increment the operation's failure count and record `error`."""
         errors = (*self.operation.errors, error)[:_ERRORS_MAX]
         self.operation = replace(self.operation, failed=self.operation.failed + 1, errors=errors)
+
+    def record_warnings(self, outcome: LetterOperationResult, queue: str | None) -> None:
+        """Count the letters that a replay to `queue` has warned of, and remember those that it has skipped."""
+        operation = self.operation
+        self.operation = replace(
+            operation,
+            warned=operation.warned + len(outcome.warned),
+            skipped=operation.skipped + len(outcome.skipped),
+            skipped_letters=(*operation.skipped_letters, *outcome.skipped)[:_SKIPPED_MAX],
+            warnings=(*operation.warnings, *outcome.warnings)[:_WARNINGS_MAX],
+            queue=queue,
+        )
 
     def raise_if_stop_requested(self) -> None:
         """Save the progress and check for a stop request. Call this only where it is safe to stop.

@@ -12,7 +12,7 @@ from celeriac.control.actions import bulk
 from celeriac.control.actions.operations import OperationProgress
 from celeriac.control.cancelling import revoke_unsent_steps
 from celeriac.control.cancelling.on_workers import cancel_on_workers
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.letters import DeadLetterService, Skips
 from celeriac.control.listing.membership import (
     UNSEARCHABLE,
     find_members,
@@ -37,9 +37,10 @@ def replay_workflow(
     history: History,
     letters: DeadLetterService,
     member_id: str,
+    skips: Skips,
     progress: OperationProgress,
 ) -> None:
-    """Replay a workflow's dead tasks."""
+    """Replay a workflow's dead tasks, except those that `skips` names."""
     with bulk.audit_operation(plan, progress):
         members = find_members(history, member_id)
         if members.is_cut:
@@ -47,7 +48,7 @@ def replay_workflow(
         ids = [record.run.task_id for record in members.runs if record.outcome.state == "dead"]
         # The body of a chord that has lost its tasks is a dead letter without a run.
         ids += _unrecorded(members.runs)
-        bulk.make_task_replay_or_discard_job(plan, letters, "replay", bulk.selection(ids))(progress)
+        bulk.make_task_replay_or_discard_job(plan, letters, "replay", bulk.selection(ids), skips)(progress)
 
 
 def cancel_workflow(

@@ -52,8 +52,10 @@ from celeriac.control.explaining.verdict import (
     suggest_breaker_reset,
 )
 from celeriac.control.fleet.worker_queries import find_task_on_workers
+from celeriac.control.letters import DeadLetterService
 from celeriac.control.listing.chords import explain_lost_chord
 from celeriac.control.listing.job_progress import JobProgress, count_children, read_job_progress
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.control.runs import lifecycle_state
 from celeriac.control.storage.probing import find_unavailable_stores
 from celeriac.errors import (
@@ -110,6 +112,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
         attempt_logs: The recorded log of each attempt, oldest first.
         command: The next step, if it names a command.
         letters: When each dead letter in `facts` died, by its id.
+        replay_warnings: What has happened since it became a dead letter.
         job: The counts of its children, or of the tasks of its group, chord or chain.
     """
 
@@ -129,6 +132,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
     attempt_logs: tuple[AttemptLog, ...] = ()
     command: Command | None = None
     letters: dict[str, float] = {}
+    replay_warnings: tuple[ReplayWarning, ...] = ()
     job: JobProgress | None = None
 
 
@@ -148,6 +152,7 @@ def explain(plan: Plan, app: Celery, task_id: str, *, with_preview: bool = False
     with PendingTasks(plan, lambda: app) as pending:
         explanation = _TaskExplainer(plan, app, pending).explain(task_id)
     explanation = _add_children(plan, app, _add_checkpoints(plan, app, explanation))
+    explanation = _add_replay_warnings(plan, app, explanation)
     if explanation.pending is None or with_preview:
         return explanation
     return replace(explanation, pending=replace(explanation.pending, preview=None, described=None))
@@ -501,6 +506,32 @@ class _TaskExplainer:
 
 def _id_of_run(explanation: Explanation) -> str:
     return explanation.facts.get("batch") or explanation.facts.get("task id") or explanation.task_id
+
+
+def _add_replay_warnings(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
+    """Add the warnings of the dead letter whose replay the next step suggests."""
+    command = explanation.command
+    if command is None or command.shows != "letter":
+        return explanation
+    try:
+        with closing(DeadLetterService(plan, lambda: app)) as letters:
+            warnings = tuple(letters.replay_warnings([command.id]))
+    except RecordsError as error:
+        return replace(
+            explanation, facts={**explanation.facts, "records": f"could not be searched: {error.message}"}
+        )
+    if not warnings:
+        return explanation
+    quoted = shell_quote(command.id)
+    advice = f"see celeriac dead show {quoted}, then decide whether to replay or to discard it"
+    if command.id in explanation.letters or explanation.verdict == "dead":
+        explanation = replace(explanation, **_next_step_fields(replace(command, text=advice)))
+    if command.id not in explanation.letters:
+        # The sentences are about another task than the explanation is.
+        warnings = tuple(
+            replace(each, sentence=f"Dead letter {command.id[:8]}: {each.sentence}") for each in warnings
+        )
+    return replace(explanation, replay_warnings=warnings)
 
 
 def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:

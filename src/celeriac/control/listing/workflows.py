@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -23,13 +24,14 @@ from celeriac.control.listing.membership import (
     upcoming_steps,
     workflow_name,
 )
+from celeriac.control.replaying.errbacks import Errback, find_errbacks
 from celeriac.control.runs import History
 from celeriac.errors import RecordsError
 from celeriac.message.canvas import MAX_STEPS, upcoming_canvas_tasks, upcoming_stage_ids, upcoming_task_ids
 from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
-from celeriac.records import FINAL, PlannedStep, RunRecord
+from celeriac.records import FINAL, DeadLetterStore, LetterFilter, PlannedStep, RunRecord
 from celeriac.records.run import without_blocked_starts
 
 #: The state of a step that has no history and is in no queue.
@@ -38,6 +40,7 @@ NOT_SENT = "not sent"
 NOT_RECEIVED = "not received"
 _MAX_GROUPS = 20
 _MAX_LOOKUPS = 50
+_MAX_LETTERS = 100
 
 
 class StepTiming(msgspec.Struct, frozen=True):
@@ -97,6 +100,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
         waiting_for: The number of the earliest step that has failed or is unfinished.
         lost: For each chord whose header tasks are lost, a sentence that names them.
         name: Its first task and its last step. None means that the tasks have only sent each other with `delay()`.
+        errbacks: The errbacks that the failures of its dead letters have called, also if those were replayed.
         sender_id: The task that has sent it, if that is drawn although it is no part of it.
     """
 
@@ -109,6 +113,7 @@ class Workflow(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: int | None = None
     lost: Public[tuple[str, ...]] = ()
     name: Public[str | None] = None
+    errbacks: tuple[Errback, ...] = ()
     sender_id: Public[str | None] = None
 
     def count_tasks(self, state: str) -> int:
@@ -206,7 +211,12 @@ def read_workflow(plan: Plan, load: Callable[[], Celery], history: History, name
         return build_pending_workflow(plan, load(), name)
     if recorded.name is None:
         return None
-    return add_queued_and_lost_tasks(plan, load(), recorded)
+    return complete_workflow(plan, load(), history, recorded)
+
+
+def complete_workflow(plan: Plan, app: Celery, history: History, recorded: Workflow) -> Workflow:
+    """Add what the history lacks: the queued and the lost tasks, and the errbacks."""
+    return _add_errbacks(plan, app, history, add_queued_and_lost_tasks(plan, app, recorded))
 
 
 def build_pending_workflow(plan: Plan, app: Celery, name: str) -> Workflow | None:
@@ -292,6 +302,17 @@ def add_queued_and_lost_tasks(plan: Plan, app: Celery, recorded: Workflow) -> Wo
         waiting_for=_first_failed_or_unfinished_step(nodes),
         lost=tuple(chord.sentence for chord in chords if chord is not None),
     )
+
+
+def _add_errbacks(plan: Plan, app: Celery, history: History, workflow: Workflow) -> Workflow:
+    """Add the errbacks of the steps that are or were dead letters. A group is represented by one of its tasks."""
+    task_ids = tuple(node.task_id for node in workflow.nodes if node.task_id)
+    with closing(DeadLetterStore(plan.state, plan.folder)) as records:
+        letters = records.find(LetterFilter(task_ids=task_ids), _MAX_LETTERS)
+    found = find_errbacks(app, history, letters)
+    # Each failed replay has another dead letter with the same errbacks.
+    distinct = dict.fromkeys(errback for errbacks in found.values() for errback in errbacks)
+    return replace(workflow, errbacks=tuple(each for each in distinct if each.task_id not in task_ids))
 
 
 def _add_queued_group_members(pending: PendingTasks, group_id: str, nodes: list[Node]) -> None:

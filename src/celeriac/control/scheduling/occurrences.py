@@ -27,7 +27,7 @@ _RESULT_STATES = {
     "SUCCESS": "succeeded", "FAILURE": "failed", "REVOKED": "revoked", "STARTED": "running", "RETRY": "retrying",
 }  # fmt: skip
 #: The states in which a backfill sends an occurrence.
-_UNDONE = ("unsent", "missed", "skipped", "failed", "dead", "discarded", "rejected", "revoked", "expired")
+UNDONE = ("unsent", "missed", "skipped", "failed", "dead", "discarded", "rejected", "revoked", "expired")
 _MAX_BACKFILL, _MAX_PENDING = 1000, 100_000
 #: How long the task id of a backfilled occurrence is remembered.
 _BACKFILL_TTL = timedelta(days=90)
@@ -54,10 +54,23 @@ def read_run_state(app: Celery, history: History, task_id: str) -> str | None:
     """Return a task's state from the history or the result backend, or None if neither has it."""
     run = history.get(task_id)
     recorded = lifecycle_state(run) if run else None
-    if recorded in ("succeeded", *_UNDONE) or not has_result_backend(app):
+    if recorded in ("succeeded", *UNDONE) or not has_result_backend(app):
         return recorded
     # The history can lag behind.
     return _RESULT_STATES.get(app.backend.get_task_meta(task_id)["status"], recorded)
+
+
+def read_occurrence_task_ids(
+    store: Coordination, project: str, name: str, slot: float
+) -> tuple[str, str | None]:
+    """Return the id under which beat sends an occurrence, and that of its latest backfill if it has had one."""
+    regular = ScheduleLedger(store, project).task_id(name, slot)
+    backfill = store.load_document(_backfill_key(project, regular))
+    return regular, backfill.value.decode() if backfill else None
+
+
+def _backfill_key(project: str, regular_task_id: str) -> str:
+    return f"{project}/backfill/{regular_task_id}"
 
 
 class OccurrenceRuns:
@@ -109,7 +122,7 @@ class OccurrenceRuns:
             is_unsent = is_active and item.slot > (missed or entry.settled)
             is_due = is_unsent or item.slot in (entry.claimed, *entry.waiting)
             state = "due" if is_due and item.state == "unsent" else item.state
-            is_selected = state in _UNDONE or (again and state in ("succeeded", "unknown"))
+            is_selected = state in UNDONE or (again and state in ("succeeded", "unknown"))
             found.append(replace(item, state=state, is_selected=is_selected))
         return found
 
@@ -149,7 +162,7 @@ class OccurrenceRuns:
         return "unknown" if is_older and entry.sent > len(listed) else "unsent"
 
     def _key(self, slot: float) -> str:
-        return f"{self._plan.name}/backfill/{self._ledger.task_id(self._declared.name, slot)}"
+        return _backfill_key(self._plan.name, self._ledger.task_id(self._declared.name, slot))
 
 
 def _parse_time(text: str, zone: tzinfo, time_of_date: time) -> float:

@@ -37,6 +37,7 @@ from celeriac.integrations.django.letters import (
     DISCARD,
     MAX_LETTERS_PER_ACTION,
     REPLAY,
+    REPLAY_ONE,
     DeadLetterAdminAction,
     DeadLetterQuerySet,
     apply_action_to_dead_letters,
@@ -241,7 +242,7 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
     ) -> HttpResponse:
         """Show a dead letter, or handle its Replay or Discard button."""
         if request.method == "POST":
-            for action in (REPLAY, DISCARD):
+            for action in (REPLAY_ONE, DISCARD):
                 if f"_{action.name}" in request.POST:
                     return self._render_page_or_unavailable_error(
                         request,
@@ -368,11 +369,13 @@ class DeadLetterAdmin(ReadOnlyRecordsAdmin):
     def _handle_replay_or_discard_button(
         self, request: HttpRequest, object_id: str, action: DeadLetterAdminAction
     ) -> HttpResponse:
-        """Handle a button on a dead letter's page. Discarding needs confirmation, because it cannot be undone."""
+        """Handle a button on a dead letter's page. A discard, or a replay with warnings, needs confirmation."""
         if not getattr(self, f"has_{action.name}_permission")(request):
             raise PermissionDenied
-        rows = DeadLetterQuerySet(get_dead_letter_service(), LetterFilter(ids=(unquote(object_id),)))
-        if action is DISCARD and confirmed_count_from_request(request) is None:
+        letters, ids = get_dead_letter_service(), (unquote(object_id),)
+        rows = DeadLetterQuerySet(letters, LetterFilter(ids=ids))
+        is_confirmed = confirmed_count_from_request(request) is not None
+        if not is_confirmed and (action is DISCARD or letters.replay_warnings(ids)):
             page = render_action_confirmation_page(self, request, rows, action)
             if page is not None:
                 return page

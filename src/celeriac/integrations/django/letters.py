@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import cache
@@ -18,9 +18,10 @@ from django.utils.text import Truncator
 from msgspec.structs import replace
 
 from celeriac.control.acting import Actor, acting_as
-from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult
+from celeriac.control.letters import OPEN, DeadLetterService, LetterOperationResult, Skips
+from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.errors import CeleriacError, LetterError
-from celeriac.integrations.django.admin_pages import redact_and_escape_text
+from celeriac.integrations.django.admin_pages import ID_CHARS, redact_and_escape_text
 from celeriac.integrations.django.models import Letter
 from celeriac.integrations.django.project import project_app
 from celeriac.records import Letter as Recorded
@@ -125,18 +126,24 @@ _LOG_BATCH_SIZE = 200
 #: The maximum number of failures that are shown individually.
 _MAX_FAILURES_SHOWN = 5
 _KINDS_MAX = 20
+_MAX_WARNINGS_SHOWN = 20
 _NAME_CHARS_MAX = 80
 
 
 @dataclass(frozen=True)
 class DeadLetterAdminAction:
-    """An admin action on dead letters, with the text to display for it."""
+    """An admin action on dead letters, with the text to display for it. `skips` is None unless it replays them."""
 
     name: str
     verb: str
     done: str
     meaning: str
-    press: Callable[[DeadLetterService, Sequence[str]], LetterOperationResult]
+    skips: Skips | None = None
+
+    def apply(self, ids: Sequence[str]) -> LetterOperationResult:
+        """Replay or discard dead letters."""
+        letters = get_dead_letter_service()
+        return letters.discard(ids) if self.skips is None else letters.replay(ids, skips=self.skips)
 
 
 REPLAY = DeadLetterAdminAction(
@@ -144,14 +151,17 @@ REPLAY = DeadLetterAdminAction(
     "Replay",
     "Replayed",
     "Each task is sent to its original queue again, oldest first.",
-    lambda letters, ids: letters.replay(ids),
+    "superseded",
+)
+#: The button on a dead letter's own page.
+REPLAY_ONE = DeadLetterAdminAction(
+    "replay", "Replay", "Replayed", "The task is sent to its original queue again.", "nothing"
 )
 DISCARD = DeadLetterAdminAction(
     "discard",
     "Discard",
     "Discarded",
     "They are discarded permanently. You can still view them until they expire, but not replay them.",
-    lambda letters, ids: letters.discard(ids),
 )
 
 
@@ -186,6 +196,15 @@ def render_action_confirmation_page(
         "kinds": _count_by_task_reason_and_queue(rows),
         "fields": _submitted_form_fields(request),
     }
+    if action.skips is not None:
+        ids = rows.ids()[::-1][:batch_size]
+        selection = get_dead_letter_service().select_for_replay(ids, action.skips)
+        context |= {
+            "letters": format_count(len(selection.chosen), "dead letter"),
+            "warned": len(selection.warned),
+            "skipped": len(selection.skipped),
+            "warnings": _format_warnings(selection.warnings),
+        }
     return TemplateResponse(request, "admin/celeriac/letter/confirm.html", context)
 
 
@@ -200,7 +219,7 @@ def apply_action_to_dead_letters(
     ids = rows.ids()[::-1]
     try:
         with acting_as(Actor(request.user.get_username(), "admin")):
-            outcome = action.press(get_dead_letter_service(), ids[: min(at_most, MAX_LETTERS_PER_ACTION)])
+            outcome = action.apply(ids[: min(at_most, MAX_LETTERS_PER_ACTION)])
     except CeleriacError as error:
         admin.message_user(request, str(error), messages.ERROR)
         return
@@ -210,18 +229,28 @@ def apply_action_to_dead_letters(
             request.user.pk, DeadLetterQuerySet(get_dead_letter_service(), logged), CHANGE, f"{action.done}."
         )
     if outcome.done:
-        left = len(ids) - len(outcome.done) - len(outcome.failed)
+        left = len(ids) - len(outcome.done) - len(outcome.failed) - len(outcome.skipped)
         more = f" {left:,} left." if left else ""
         admin.message_user(
             request,
             f"{action.done} {format_count(len(outcome.done), 'dead letter')}.{more}",
             messages.SUCCESS,
         )
+    if outcome.skipped:
+        skipped = format_count(len(outcome.skipped), "dead letter")
+        admin.message_user(request, f"Skipped {skipped} that another run has superseded.", messages.WARNING)
     for failure in outcome.failed[:_MAX_FAILURES_SHOWN]:
         admin.message_user(request, redact_and_escape_text(failure.error), messages.ERROR)
     if len(outcome.failed) > _MAX_FAILURES_SHOWN:
         rest = len(outcome.failed) - _MAX_FAILURES_SHOWN
         admin.message_user(request, f"… and {rest:,} more failed.", messages.ERROR)
+
+
+def _format_warnings(warnings: Sequence[ReplayWarning]) -> list[str]:
+    lines = [f"{each.letter[:ID_CHARS]}: {each.sentence}" for each in warnings[:_MAX_WARNINGS_SHOWN]]
+    if more := len(warnings) - len(lines):
+        lines.append(f"… and {more:,} more")
+    return lines
 
 
 def _count_by_task_reason_and_queue(rows: DeadLetterQuerySet) -> list[tuple[str, ...]]:
