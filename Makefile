@@ -21,7 +21,7 @@ PEERS := $(BENCH)/.installed
 # The environment build/celery-NAME has VERSIONS_NAME in place of the locked versions.
 VERSIONS_lowest := celery==5.5.0 kombu==5.5.2 redis==5.0.1 sqlalchemy==2.0.0 amqp==5.3.1 billiard==4.2.1 \
 	msgspec==0.21.0 click==8.1.2 rich==13.3.1 psutil==5.9.4 watchfiles==0.21.0 alembic==1.12.0 prometheus-client==0.17.0 \
-	jinja2==3.1.0 ruamel-yaml==0.17.21 greenlet==3.0.0 starlette==0.44.0 uvicorn==0.27.0 packaging==23.0
+	jinja2==3.1.0 ruamel-yaml==0.17.21 greenlet==3.0.0 starlette==0.44.0 uvicorn==0.27.0 packaging==23.0 time-machine==3.0.0
 VERSIONS_5.5 := celery==5.5.3 kombu==5.5.4 redis==5.2.1
 VERSIONS_5.6 := celery==5.6.3 kombu==5.6.2 redis==6.4.0
 VERSIONS_5.7 :=
@@ -42,6 +42,7 @@ LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_le
 	tests/integration/transports/sqs/test_sqs_transport.py::test_connections_keep_their_own_urls_for_queues_of_the_same_name \
 	$(addprefix tests/unit/,plan/test_default_coordination_url.py observe/test_metrics_server.py executors/test_asyncio_bridge.py) \
 	$(addprefix tests/unit/,console/test_guard.py console/test_mounting.py cli/test_root_command.py) \
+	tests/unit/testing/test_modes.py::test_async_test_runs_an_async_task \
 	$(addprefix tests/unit/onboarding/,tutorial/test_tutorial_screen.py adopting/test_deployment_comparison.py) \
 	tests/acceptance/test_up_project.py::test_reload_runs_edited_code_and_waits_while_it_is_broken \
 	tests/acceptance/test_adoption_is_reversible.py::test_revert_hands_delayed_tasks_to_stock_workers_with_their_eta
