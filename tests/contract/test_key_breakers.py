@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from datetime import timedelta
 
 import pytest
+from starlette.testclient import TestClient
 
 import celeriac
+from applications.console import press, relax_timeouts
 from applications.shop import Shop
 from celeriac import Breaker, Operator, Policy
 from celeriac.app.deployment.expiring_state import copy_expiring_state
+from celeriac.console import asgi
 from celeriac.control.actions.skipping import find_awaited_call
 from celeriac.control.explaining.why import explain
 from celeriac.errors import FlowError
 from celeriac.flow import SharedBreaker
 from celeriac.flow.throttling.breaker_index import BreakerIndex
-from celeriac.plan import Console, Security
+from celeriac.plan import Console, Records, Security
 from celeriac.plan.tables.tasks import SharedLimit
 from celeriac.security.encryption import new_key
 from support.waiting import eventually
@@ -122,6 +126,21 @@ def test_breaker_in_code_is_listed_explained_and_closed(hooks):
 
 
 @on_one_store
+def test_breaker_of_the_plan_that_code_enters_is_that_of_the_running_key(tmp_path, coordination_url):
+    with closing(Hooks(tmp_path, coordination_url)) as hooks:
+
+        @hooks.task(policy=Policy(key="customer", concurrency=1))
+        def ping(customer):
+            with celeriac.breaker("hooks"):
+                hooks.call(customer)
+
+        hooks.tasks["ping"] = ping
+        hooks.trip("acme")
+        hooks.send("acme", "bolt", task="ping")
+        assert hooks.ran == ["bolt"]
+
+
+@on_one_store
 def test_key_of_a_shared_breaker_is_refused(tmp_path, coordination_url):
     policy = Policy(breaker=Breaker(name="hooks", failures=1, cool_down=HOUR, per_key=False), **ORDERED)
     with closing(Hooks(tmp_path, coordination_url, policy)) as hooks:
@@ -221,3 +240,31 @@ def test_ordered_key_waits_for_a_retry_once_its_breaker_has_let_it_run(tmp_path,
         hooks.operator.reset_breaker("hooks")
         hooks.run_woken()
         assert find_awaited_call(hooks.app, first).waiting == 1
+
+
+@on_one_store
+@pytest.mark.slow
+def test_console_hides_keys_and_names_from_code_but_can_close_them(tmp_path, coordination_url, monkeypatch):
+    relax_timeouts(monkeypatch)
+    with closing(Hooks(tmp_path, coordination_url, console=USERS, records=Records())) as hooks:
+        hooks.trip("acme")
+        hooks.trip("acme", task="notify")
+        ids = [*hooks.send("acme", "acme"), *hooks.send("acme", task="notify")]
+        paths = ["/limits", "/doctor", "/audit", *(f"/tasks/{task_id}" for task_id in ids)]
+        with TestClient(asgi(hooks.plan, hooks.app), base_url="http://127.0.0.1") as client:
+
+            def assert_hidden():
+                for path in paths:
+                    for accept in ("text/html", "application/json"):
+                        page = client.get(path, auth=VIEWER, headers={"Accept": accept})
+                        assert page.status_code == 200
+                        assert re.findall(".{0,60}(?:acme|Skip…)", page.text) == [], path
+
+            assert_hidden()
+            assert "key acme" in client.get("/limits", auth=ADMIN).text
+            client.auth = OPERATOR
+            for task_id in (ids[0], ids[2]):
+                page = client.get(f"/tasks/{task_id}").text
+                assert "acme" not in page + press(client, page, "Close breaker").text
+            assert hooks.unclosed() == []
+            assert_hidden()

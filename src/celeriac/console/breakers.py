@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import asdict
@@ -65,15 +65,23 @@ def list_breaker_rows(
     others = list(dict.fromkeys(report.name for report in reports if not report.is_in_plan))
     omitted_names = set(others[_MAX_LISTED:])
     listed_keys = Counter[str]()
-    rows = []
+    groups: dict[tuple[str, bool], list[BreakerRow]] = defaultdict(list)
     for report in sorted(reports, key=lambda report: (report.state == "closed", not report.is_in_plan)):
         listed_keys[report.name] += report.key is not None
         if report.name in omitted_names or listed_keys[report.name] > _MAX_LISTED:
             continue
         masked = privacy.visible(report)
         name = report.name if report.is_in_plan else masked.name
-        rows.append(BreakerRow(**asdict(masked) | {"name": name}, id=make_id(report)))
-    return rows
+        is_shared = report.key is None and report.open_keys is None
+        groups[report.name, is_shared].append(
+            BreakerRow(**asdict(masked) | {"name": name}, id=make_id(report))
+        )
+    # The order of hidden keys must not follow their values.
+    return [row for rows in groups.values() for row in sorted(rows, key=_total_first)]
+
+
+def _total_first(row: BreakerRow) -> tuple[bool, str]:
+    return row.key is not None, row.key_label
 
 
 def find_breaker(context: ConsoleContext, row_id: str) -> BreakerReport:

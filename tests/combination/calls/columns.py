@@ -227,6 +227,11 @@ def judge_second_call(event: str) -> Callable[[Evidence], Outcome | None]:
     return lambda evidence: {1: Outcome.APPLIES, 2: Outcome.IGNORED}.get(evidence.count(event))
 
 
+def judge_key_breakers(evidence: Evidence) -> Outcome | None:
+    """Judge one call of each of two customers, after a call of the first has failed."""
+    return {1: Outcome.ONE_KEY, 2: Outcome.APPLIES, 3: Outcome.IGNORED}.get(evidence.count("start"))
+
+
 def judge_permits(permits: int) -> Callable[[Evidence], Outcome | None]:
     """Judge a policy under which one call has to wait for the gate, while so many others start."""
 
@@ -345,6 +350,16 @@ COLUMNS = (
         'breaker = { name = "CELL", failures = 1, cool_down = "1h", on = ["builtins.ValueError"] }',
         judge_second_call("start"),
         later_calls=("a2",),
+        work=fail,
+    ),
+    Column(
+        "per_key",
+        "a breaker's `per_key`",
+        (),
+        'key = "item.customer"\n'
+        'breaker = { name = "CELL", failures = 1, cool_down = "1h", on = ["builtins.ValueError"], per_key = true }',
+        judge_key_breakers,
+        later_calls=("a2", "b3"),
         work=fail,
     ),
     Column(

@@ -59,7 +59,7 @@ OF_A_TASK = (
     *TIME_LIMITS,
     *PERMITS,
     *RATES,
-    *("expires", "retry", "dead_letter", "breaker", "ordered", "batch", "unique", "debounce"),
+    *("expires", "retry", "dead_letter", "breaker", "per_key", "ordered", "batch", "unique", "debounce"),
 )
 
 #: The cells in which a policy does not simply apply, under the headings of the manual's page.
@@ -113,7 +113,7 @@ EXEMPTIONS = {
         ),
         Cells(
             ("own_key",),
-            ("key", "key_position"),
+            ("key", "key_position", "per_key"),
             Outcome.ONE_KEY,
             "The limits count by the given key, instead of by the argument.",
         ),
@@ -253,7 +253,7 @@ EXEMPTIONS = {
 #: The earlier releases on which `make previous-release` observes the table, by commit.
 RELEASES = {"533ec291": "533ec291", "0.5.0": "1414835c"}
 #: The columns whose keys those releases do not have.
-NEW_COLUMNS = ("key_position",)
+NEW_COLUMNS = ("key_position", "per_key")
 _SENT_AS_GROUP = "Celery sent an errback as a member of a group, although nothing waits for that group."
 _DERIVED_ID = "The id that a link is given looked like the caller's choice."
 #: The cells that were wrong in both of them.

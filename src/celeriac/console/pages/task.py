@@ -10,6 +10,7 @@ import msgspec
 from celery.utils.saferepr import saferepr
 
 from celeriac.console import reads
+from celeriac.console.breakers import list_breaker_rows
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import (
     ActionResult,
@@ -34,11 +35,11 @@ from celeriac.console.values import name_arguments
 from celeriac.control import cancelling
 from celeriac.control.access.arguments import format_argument_values
 from celeriac.control.access.privacy import PrivacyRules
-from celeriac.control.acting import audited_action
+from celeriac.control.acting import Actor, audited_action
 from celeriac.control.actions import rerunning, rescheduling, skipping
 from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.actions.steps import parse_event_value, step_rows, tell_event
-from celeriac.control.explaining.delay_reasons import find_open_breaker_of_task
+from celeriac.control.explaining.delay_reasons import find_blocking_breaker
 from celeriac.control.explaining.describing import describe_task, format_facts, readable_facts
 from celeriac.control.explaining.logs import AttemptLog, LogLine, recorded_logs
 from celeriac.control.explaining.output import TaskOutput, read_output
@@ -243,7 +244,7 @@ class _StoredTaskData:
     def read_awaited_call(self) -> AwaitedCall | None:
         pending, letter = self.pending, self.letter
         if pending and pending.is_ordered and pending.holders:
-            if pending.holder_state in ("running", "queued"):
+            if pending.holder_state in ("running", "queued", "breaker", "rate"):
                 return None
             return AwaitedCall(
                 task_id=pending.holders[0], letter=pending.letter, waiting=pending.backlog or 0
@@ -310,7 +311,7 @@ def show_task(context: ConsoleContext, request: PageRequest) -> PageContent:
     task_data = _StoredTaskData(context, request.path["task"])
     unmasked = _build_view(context, task_data, privacy, is_revealed=is_revealed)
     view = privacy.visible(unmasked, task_data.subject, is_revealed=is_revealed)
-    extra = {**_sections(context, task_data, view), **_actions(context, task_data, view)}
+    extra = {**_sections(context, task_data, view), **_actions(context, request.actor, task_data, view)}
     extra["approval"] = privacy.visible(_awaited_approval(task_data), task_data.subject)
     return PageContent(view, extra, is_masked=True)
 
@@ -456,7 +457,9 @@ def _read_canvas_tasks(context: ConsoleContext, name: str) -> tuple[CanvasTasks 
     return found.get(name), gaps
 
 
-def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView) -> dict[str, object]:
+def _actions(
+    context: ConsoleContext, actor: Actor, task_data: _StoredTaskData, view: TaskView
+) -> dict[str, object]:
     """Return the template variables for what can be done with a task."""
     state, pending = task_data.state, task_data.pending
     answer = task_data.answer if view.letter is None else None
@@ -473,7 +476,7 @@ def _actions(context: ConsoleContext, task_data: _StoredTaskData, view: TaskView
         # The page asks with a form of its own.
         buttons = tuple(button for button in buttons if button.permission != "replay")
     if not buttons and answer and answer.next_step:
-        buttons = _unblocking_buttons(context, pending)
+        buttons = _unblocking_buttons(context, actor, pending)
     return {
         "can_cancel": is_unfinished,
         "cancellation": _describe_cancellation(context, task_data, view) if is_unfinished else None,
@@ -662,7 +665,9 @@ def _retry_or_eta_facts(context: ConsoleContext, task_data: _StoredTaskData) -> 
     return {}
 
 
-def _unblocking_buttons(context: ConsoleContext, pending: PendingTask | None) -> tuple[Button, ...]:
+def _unblocking_buttons(
+    context: ConsoleContext, actor: Actor, pending: PendingTask | None
+) -> tuple[Button, ...]:
     if pending is None:
         return ()
     remedies = [Remedy("resume", f"queue:{pending.queue}")]
@@ -670,11 +675,12 @@ def _unblocking_buttons(context: ConsoleContext, pending: PendingTask | None) ->
         remedies.append(Remedy("resume", pending.blocked_by))
     elif pending.reason == "breaker" and (
         breaker := context.cached_read(
-            ("breaker", pending.task),
-            lambda: find_open_breaker_of_task(context.plan, context.app(), pending.task),
+            ("breaker", pending.task, pending.key, pending.breaker_id),
+            lambda: find_blocking_breaker(context.plan, context.app(), pending),
         ).value
     ):
-        remedies.append(Remedy("reset-breaker", breaker))
+        (row,) = list_breaker_rows(context, context.privacy_rules_for(actor), [breaker])
+        return (*buttons_for(context, *remedies), row.close_button)
     return buttons_for(context, *remedies)
 
 
@@ -686,7 +692,7 @@ def _link_to_what_task_waits_for(
         return "Show the task that holds it up", task_page_path(command.id)
     if command and command.shows == "doctor":
         return "Show the health checks", "/doctor"
-    if pending is not None and pending.reason in ("concurrency", "rate"):
+    if pending is not None and pending.reason in ("concurrency", "rate", "breaker"):
         return "Show the limits", link_to(context, Subject("limit"))
     if pending is not None and pending.state == "ready" and pending.position:
         return "Show who fills the queue", link_to(context, Subject("queue", pending.queue))
@@ -716,7 +722,7 @@ def _describe_task_policy(plan: Plan, task: str | None) -> dict[str, str]:
     if policy.rates:
         rules["rates"] = describe_rates(policy.rates)
     if policy.breaker is not None:
-        rules["breaker"] = policy.breaker.name
+        rules["breaker"] = policy.breaker.name + (", for each key" if policy.breaker.per_key else "")
     return rules
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from celeriac.control.policies.breakers import BreakerReport, find_unclosed_breaker
 from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import CeleriacError
-from celeriac.flow import FlowControl, SharedBreaker
+from celeriac.flow import FlowControl
 from celeriac.flow.merging.batches import find_batch_id_of_call
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
@@ -60,18 +60,6 @@ def find_blocking_breaker(plan: Plan, app: Celery, task: PendingTask) -> Breaker
     settings = effective_task_policy(plan, app, task.task).breaker
     try:
         return find_unclosed_breaker(plan, task.breaker_id, settings, task.key)
-    except CeleriacError:
-        return None
-
-
-def find_open_breaker_of_task(plan: Plan, app: Celery, task: str | None) -> str | None:
-    """Return the name of the circuit breaker that is blocking a task, or None."""
-    breaker = effective_task_policy(plan, app, task).breaker
-    if breaker is None:
-        return None
-    try:
-        with closing(open_coordination(plan.coordination, plan.folder)) as store:
-            return None if SharedBreaker(breaker, store).read_state().state == "closed" else breaker.name
     except CeleriacError:
         return None
 

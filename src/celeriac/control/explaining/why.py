@@ -54,7 +54,12 @@ from celeriac.control.explaining.verdict import (
 from celeriac.control.fleet.worker_queries import find_task_on_workers
 from celeriac.control.letters import DeadLetterService
 from celeriac.control.listing.chords import explain_lost_chord
-from celeriac.control.listing.job_progress import JobProgress, count_children, read_job_progress
+from celeriac.control.listing.job_progress import (
+    JobProgress,
+    count_children,
+    count_past_children,
+    read_job_progress,
+)
 from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.control.runs import lifecycle_state
 from celeriac.control.storage.probing import find_unavailable_stores
@@ -565,13 +570,16 @@ def _add_checkpoints(plan: Plan, app: Celery, explanation: Explanation) -> Expla
 
 
 def _add_children(plan: Plan, app: Celery, explanation: Explanation) -> Explanation:
-    if explanation.checkpoints is None:
-        return explanation
+    task_id = _id_of_run(explanation)
     try:
-        job, checkpoints = count_children(plan, app, _id_of_run(explanation), explanation.checkpoints)
+        if explanation.checkpoints is not None:
+            job, checkpoints = count_children(plan, app, task_id, explanation.checkpoints)
+            return _with_job(replace(explanation, checkpoints=checkpoints), job)
+        if explanation.verdict in _ENDED and "records" not in explanation.facts:
+            return _with_job(explanation, count_past_children(plan, task_id))
     except CeleriacError as error:
         return _with_uncounted_job(explanation, error)
-    return _with_job(replace(explanation, checkpoints=checkpoints), job)
+    return explanation
 
 
 def _with_job(explanation: Explanation, job: JobProgress | None) -> Explanation:
