@@ -132,3 +132,20 @@ def test_new_call_does_not_join_a_cancelled_replay_that_is_still_queued(shop):
     assert export.delay().id == first.id
     shop.flow.record_revoked([first.id])  # RabbitMQ cannot remove the message.
     assert export.delay().id != first.id
+
+
+def test_a_running_replay_is_cancelled_although_its_result_is_still_the_failure(shop):
+    @shop.task
+    def export():
+        shop.fail_once("started")
+        with celeriac.on_cancel("clean", shop.note, "cleaned"):
+            celeriac.step(
+                "write", lambda: shop.note(cancelling.cancel(shop.plan, shop.app, [first.id]).ended)
+            )
+            celeriac.step("publish", shop.note, "published")
+
+    first = export.delay()
+    shop.drain()
+    shop.letters.replay([shop.letter()])
+    shop.drain()
+    assert shop.ran == ["started", "started", (), "cleaned"]

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
-from celery.states import READY_STATES, REVOKED
+from celery.states import PROPAGATE_STATES, READY_STATES, REVOKED
 
 from celeriac.app.pending import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
@@ -187,9 +187,10 @@ def _task_may_be_pending(lookup: TaskLookupResult, pending: PendingTasks) -> boo
 
 def _has_ended(app: Celery, pending: PendingTasks, task_id: str) -> bool:
     state = read_result_state(app, task_id)
-    if state != REVOKED:
+    if state not in PROPAGATE_STATES:
         return state in READY_STATES
     # Every worker stores REVOKED when it hears of a revocation, even if another one goes on running the task.
+    # A replayed task and the later steps of its workflow keep FAILURE while they are running.
     task = pending.find(task_id).task
     return task is None or task.state != "running"
 
