@@ -20,7 +20,7 @@ import pytest
 from calls import table
 from calls.cells import Cell
 from calls.columns import COLUMNS, WITHOUT_COLUMN
-from calls.deployment import SLOTS, observe
+from calls.deployment import SLOTS, observe, observe_in_test_mode
 from calls.ways import WAYS
 
 import celeriac
@@ -36,6 +36,11 @@ region = "{region}"
 queue_name_prefix = "{prefix}-"
 wait_time_seconds = 1
 """
+#: The rows and columns that the testing guide lists as differences from a real worker.
+NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length"}
+NOT_IN_MODE = {"manual": NOT_WITHOUT_WORKER, "inline": {*NOT_WITHOUT_WORKER, "debounce", "unique", "batch"}}
+#: In these cells, a call must arrive while another is running.
+NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|unique)$"
 
 
 def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
@@ -72,7 +77,10 @@ def select_cells(broker: str, executor: str, release: str | None = None) -> list
 
 
 def check(project: Callable[..., Project], cells: list[Cell], stores: dict[str, str], source: Path) -> None:
-    observed = observe(project, cells, stores, source)
+    compare(cells, observe(project, cells, stores, source))
+
+
+def compare(cells: list[Cell], observed: dict[str, list[str]]) -> None:
     wrong = []
     for cell in cells:
         outcome, evidence = observed[cell.name]
@@ -89,6 +97,23 @@ def check(project: Callable[..., Project], cells: list[Cell], stores: dict[str, 
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq", "sqs"])
 def test_policies_apply_as_the_table_says(request, project, broker, executor):
     check(project, select_cells(broker, executor), find_stores(request, broker), SOURCE)
+
+
+@pytest.mark.full(except_for=["manual"])
+@pytest.mark.parametrize("mode", NOT_IN_MODE)
+def test_policies_apply_in_the_test_modes_as_on_a_worker(request, project, mode):
+    cells = [
+        Cell(way, column, table.expected_outcome(way.name, column.name))
+        for column in COLUMNS
+        for way in WAYS
+        if NOT_IN_MODE[mode].isdisjoint({way.name, column.name})
+    ]
+    cells = [cell for cell in cells if not re.search(NEED_OVERLAP, cell.name)]
+    if mode == "inline":
+        # The breaker cools down while the second call is deferred, so it lets that call's replay through.
+        cells = [cell for cell in cells if cell.name != "replay__breaker"]
+    cells = [cell for cell in cells if re.search(os.environ.get("CELERIAC_TEST_CELLS", ""), cell.name)]
+    compare(cells, observe_in_test_mode(project, cells, find_stores(request, "sqlite"), SOURCE, mode))
 
 
 @pytest.mark.full

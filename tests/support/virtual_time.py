@@ -39,7 +39,13 @@ def _simulate(test: Callable[[], object], sending: Connection) -> None:
         for name, function in real.items():
             if getattr(module, "__dict__", {}).get(name) is function:
                 setattr(module, name, getattr(time, name))
-    Clock.steady = property(lambda clock: time.monotonic if clock[1] is real["monotonic"] else clock[1])
+    slot = Clock.steady
+
+    def steady_of(clock: Clock) -> Callable[[], float]:
+        stored = slot.__get__(clock)
+        return time.monotonic if stored is real["monotonic"] else stored
+
+    Clock.steady = property(steady_of, slot.__set__)
     try:
         scheduler.SCHEDULER.run(test)
     except BaseException:  # pytest's own failures are not instances of Exception.

@@ -526,7 +526,8 @@ class DeadLetterService:
 
     def close(self) -> None:
         """Close the database connections."""
-        self._records.close()
+        if "_records" in vars(self):  # Opening it only to close it would be slow.
+            self._records.close()
         self._history.close()
 
     @cached_property

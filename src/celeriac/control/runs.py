@@ -284,8 +284,10 @@ class History:
 
     def close(self) -> None:
         """Close the database connections."""
-        self._runs.close()
-        self._letters.close()
+        if "_runs" in vars(self):  # Opening a store only to close it would be slow.
+            self._runs.close()
+        if "_letters" in vars(self):
+            self._letters.close()
 
     def _runs_updated_since(self, wanted: RunFilter, at: float) -> list[RunRecord]:
         narrowed = msgspec.structs.replace(wanted, seen_after=max(at, wanted.seen_after or 0.0))

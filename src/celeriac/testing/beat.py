@@ -26,12 +26,12 @@ class SimulatedBeat:
         self._app = app
         self._scheduler: Scheduler | None = None
         self._polls = 0
+        self._must_look = True
         self.next_due_at = math.inf
 
     def look_for_changes(self) -> None:
         """Make the next tick read the schedules that have changed, although no time may have passed."""
-        self._polls += 1
-        self.next_due_at = 0.0
+        self._must_look = True
 
     def tick(self) -> None:
         """Send the schedules that are due."""
@@ -39,6 +39,13 @@ class SimulatedBeat:
             clock = Clock(SYSTEM.wall, lambda: SYSTEM.steady() + self._polls * _POLL_S)
             schedule_file = runtime_of(self._app).plan.folder / "beat"
             self._scheduler = Scheduler(self._app, clock=clock, schedule_filename=str(schedule_file))
+        if self._must_look:
+            self._must_look = False
+            # One tick notices the first stored schedule and starts its reader, whose first poll is in the next.
+            for _ in range(2):
+                self._polls += 1
+                self._scheduler.tick()
+            self.next_due_at = self._scheduler.next_due_at
         while self.next_due_at <= time.time():
             self._scheduler.tick()
             self.next_due_at = self._scheduler.next_due_at

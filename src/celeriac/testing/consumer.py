@@ -39,7 +39,7 @@ class InterruptiblePool(TaskPool):
 
 
 class _Strategies(dict[str, Any]):
-    """Builds a task's message handler for each message, because a test can define and change tasks at any time."""
+    """Builds a task's message handler on first use. A test runs few of an app's tasks, and can define more."""
 
     consumer: SynchronousConsumer
 
@@ -50,6 +50,7 @@ class _Strategies(dict[str, Any]):
             raise KeyError(name)
         strategies = {task.name: task.start_strategy(app, self.consumer)}
         add_strategies_for_former_names(app, strategies)
+        self.update(strategies)
         return strategies[name]
 
 
@@ -105,6 +106,7 @@ class SynchronousConsumer(Consumer):
         if self._task_count != len(self.app.tasks):
             self._task_count = len(self.app.tasks)
             extend_custom_request_classes(self.app)
+            self.strategies.clear()
             self._handle = self.create_task_handler()
         self._handle(message)
         self.perform_pending_operations()

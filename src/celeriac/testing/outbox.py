@@ -72,6 +72,7 @@ class SimulatedOutbox:
         from sqlalchemy.orm import Session  # noqa: PLC0415
 
         from celeriac.publish.outbox.databases import outbox_not_configured_error  # noqa: PLC0415
+        from celeriac.publish.outbox.transactions import no_transaction_error  # noqa: PLC0415
 
         plan = runtime_of(self._app).plan
         if plan.outbox_url is None:
@@ -83,7 +84,10 @@ class SimulatedOutbox:
         elif hasattr(source, "atomic_blocks"):
             self._django = self._django or _DjangoCommits(self._watch)
             if not self._django.add(source, commit):
-                self._refuse(_only_test_transaction_error(source.alias))
+                fix = (
+                    "put celeriac.outbox() inside `with transaction.atomic():`; the test's own does not count"
+                )
+                self._refuse(no_transaction_error(f'settings.DATABASES["{source.alias}"]', fix))
                 commit()
         else:
             self._psycopg = self._psycopg or _PsycopgCommits(self._watch)
@@ -339,12 +343,3 @@ class _PsycopgCommits:
             else:
                 waiter.scope = depth - 1
                 self._waiters.append(waiter)
-
-
-def _only_test_transaction_error(alias: str) -> SendingError:
-    return SendingError(
-        "SEND-012",
-        "outbox() needs a transaction, but only that of the test is open.",
-        at=f'settings.DATABASES["{alias}"]',
-        fix="put celeriac.outbox() inside `with transaction.atomic():`",
-    )

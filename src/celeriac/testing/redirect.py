@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace as replaced
 from pathlib import Path
@@ -20,13 +20,21 @@ from celeriac.payloads import install_payload_store
 from celeriac.plan import Outbox, Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.runtime import attach_runtime, runtime_of
+from celeriac.system.posix import IS_POSIX
+from celeriac.testing import memory_broker
+from celeriac.units import parse_duration
 from celeriac.worker.run_log import forget_run_log
 
 #: These variables override the app's settings, so a test can never reach the project's real broker.
 BROKER_VARIABLES = ("CELERY_BROKER_URL", "CELERY_BROKER_READ_URL", "CELERY_BROKER_WRITE_URL")
 RESULTS_VARIABLE = "CELERY_RESULT_BACKEND"
+BROKER_FILE = "broker.db"
 #: A test's broker does not have to survive a power failure.
-_BROKER, _RESULTS, _RECORDS = "broker.db?durability=relaxed", "results.db", "records.db"
+_BROKER = f"{BROKER_FILE}?durability=relaxed"
+_RESULTS = "results.db"
+_RECORDS = "records.db"
+#: No lease may expire, however much time a test skips.
+_FOR_EVER = "36500d"
 
 
 def temporary_sqlite_broker_url(folder: Path) -> str:
@@ -34,19 +42,33 @@ def temporary_sqlite_broker_url(folder: Path) -> str:
     return f"sqlite:///{folder / _BROKER}"
 
 
-def plan_with_stores_in_folder(plan: Plan, folder: Path) -> Plan:
-    """Return a copy of the plan that stores all of its data in `folder`."""
+def plan_with_stores_in_folder(plan: Plan, folder: Path, *, is_simulated: bool = False) -> Plan:
+    """Return a copy of the plan that stores all of its data in `folder`.
+
+    Args:
+        is_simulated: Whether the test has no real worker, and its clock can jump.
+    """
     # The outbox belongs to the application's transactions, so it stays in a PostgreSQL broker's database.
     outbox = None if plan.outbox_url is None else Outbox(database=plan.outbox_url)
+    broker = temporary_sqlite_broker_url(folder)
+    queues = plan.queues
+    beat = plan.beat
+    if is_simulated:
+        broker = f"{broker}&lease={_FOR_EVER}" if IS_POSIX else memory_broker.URL
+        beat = replace(beat, lease=parse_duration(_FOR_EVER))
+        # Nothing would make room for a sender or a task that waits at a full queue.
+        queues = {name: replace(queue, max_length=None) for name, queue in queues.items()}
     return replace(
         plan,
-        broker=temporary_sqlite_broker_url(folder),
+        broker=broker,
         brokers=(),
         results=f"sqlite:///{folder / _RESULTS}",
         state=f"sqlite:///{folder / _RECORDS}",
         coordination=f"sqlite:///{folder / _RECORDS}",
         sending=replace(plan.sending, outbox=outbox),
         payloads=plan.payloads and replace(plan.payloads, store=str((folder / "payloads").absolute())),
+        queues=queues,
+        beat=beat,
         metrics=None,
         folder=folder,
     )
@@ -54,17 +76,11 @@ def plan_with_stores_in_folder(plan: Plan, folder: Path) -> Plan:
 
 @contextmanager
 def redirect_app_to_temporary_stores(
-    app: Celery, folder: Path, adapt: Callable[[Plan], Plan] | None = None
+    app: Celery, folder: Path, *, is_simulated: bool = False
 ) -> Iterator[Plan]:
-    """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan.
-
-    Args:
-        adapt: Changes the plan for a test that has no worker.
-    """
+    """Make the app, and any process started during the block, store its data in `folder`. Yield the relocated plan."""
     before = runtime_of(app)
-    plan = plan_with_stores_in_folder(before.plan, folder)
-    if adapt is not None:
-        plan = adapt(plan)
+    plan = plan_with_stores_in_folder(before.plan, folder, is_simulated=is_simulated)
     environ = {
         **dict.fromkeys(BROKER_VARIABLES, plan.broker),
         RESULTS_VARIABLE: f"sqlite:///{folder / _RESULTS}",

@@ -14,13 +14,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import replace as replaced
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from celery import Celery, signals
-from msgspec.structs import replace
 
 from celeriac.compat.python import cached_property
 from celeriac.compat.sending import follows_from_a_task
@@ -31,9 +30,8 @@ from celeriac.flow import get_flow_control
 from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_repeat
-from celeriac.plan import Plan
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_in_outbox_block
-from celeriac.runtime import attach_runtime, make_dead_letter_callback, runtime_of
+from celeriac.runtime import attach_runtime, find_runtime, make_dead_letter_callback, runtime_of
 from celeriac.schedule.tables import has_django_beat_tables
 from celeriac.system.posix import IS_POSIX
 from celeriac.tasks.event_loops import outside_event_loop
@@ -41,15 +39,13 @@ from celeriac.testing import memory_broker
 from celeriac.testing.beat import SimulatedBeat
 from celeriac.testing.clock import SimulatedClock
 from celeriac.testing.consumer import InterruptiblePool, SynchronousConsumer
+from celeriac.testing.files import disposable_database
 from celeriac.testing.history import RecordingDispatcher
 from celeriac.testing.outbox import SimulatedOutbox, outside_callers_transactions
-from celeriac.testing.redirect import redirect_app_to_temporary_stores
+from celeriac.testing.redirect import BROKER_FILE, redirect_app_to_temporary_stores
 from celeriac.testing.waits import describe_pending_tasks
-from celeriac.units import parse_duration
 
 MAX_ROUNDS = 1000
-#: No lease may expire, however much time is skipped.
-_FOR_EVER = "36500d"
 #: Something that is due this soon after the end of an `advance` differs from it only by rounding.
 _ROUNDING_S = 1e-4
 
@@ -92,7 +88,6 @@ class Simulation:
         self._resources.callback(flow.leases.stop)
         self._beat = self._resources.enter_context(closing(SimulatedBeat(app)))
         self._events = None if self._plan.records is None else RecordingDispatcher(app)
-        self.letters = self._resources.enter_context(closing(DeadLetterService(self._plan, lambda: app)))
         self.outbox = SimulatedOutbox(app, self._on_commit, is_strict=not is_inline)
         self._resources.callback(self.outbox.close)
         self.awaited: dict[str, int] = {}
@@ -103,6 +98,7 @@ class Simulation:
         self._has_news = self._is_stuck = self._has_store = False
         self._queues_of_sent_tasks: deque[str] = deque()
         self._last_queue = ""
+        self._may_have_new_schedules = True
         self._paused_targets: set[str] = set()
         #: For each task id, how many messages have led to it. `_round` is that of the running task.
         self._rounds: dict[str, int] = {}
@@ -158,6 +154,7 @@ class Simulation:
     def on_release(self) -> None:
         """Run the queued tasks in inline mode."""
         __tracebackhide__ = True
+        self._may_have_new_schedules = True  # This follows every commit, and every call of `Operator`.
         if self._is_inline and not self._is_stuck:
             self.drain()
 
@@ -187,6 +184,11 @@ class Simulation:
         except Exception as error:
             self.worker_error = self.worker_error or error
             raise
+
+    @cached_property
+    def letters(self) -> DeadLetterService:
+        """The dead letters. Opening their store is slow, and most tests do not need it."""
+        return self._resources.enter_context(closing(DeadLetterService(self._plan, lambda: self._app)))
 
     def record(self) -> None:
         """Bring the history and the dead letters up to date."""
@@ -225,6 +227,7 @@ class Simulation:
         try:
             self._running_thread = threading.get_ident()
             self._rounds.clear()
+            self._may_have_new_schedules = True
             self._flow.overrides.refresh()
             with _outside_outbox_block(), outside_callers_transactions(), outside_event_loop():
                 yield True
@@ -312,9 +315,13 @@ class Simulation:
         self._paused_targets = paused
 
     def _send_schedules(self) -> None:
-        if self._app.conf.beat_schedule or self._has_coordination_store() or has_django_beat_tables():
+        has_tables = has_django_beat_tables()
+        if not (self._app.conf.beat_schedule or has_tables or self._has_coordination_store()):
+            return
+        if self._may_have_new_schedules or has_tables:
+            self._may_have_new_schedules = False
             self._beat.look_for_changes()
-            self._beat.tick()
+        self._beat.tick()
 
     # What is due.
 
@@ -377,19 +384,9 @@ def _outside_outbox_block() -> Iterator[None]:
         CURRENT_OUTBOX_BLOCK.reset(token)
 
 
-def adapt_plan(plan: Plan, *, is_inline: bool) -> Plan:
-    """Return the plan of a test that has no worker, and whose clock can jump."""
-    queues = dict(plan.queues)
-    for name, queue in plan.queues.items():
-        # No worker would make room for a sender that waits.
-        if is_inline or queue.when_full == "block":
-            queues[name] = replace(queue, max_length=None)
-    return replace(
-        plan,
-        broker=f"{plan.broker}&lease={_FOR_EVER}" if IS_POSIX else memory_broker.URL,
-        queues=queues,
-        beat=replace(plan.beat, lease=parse_duration(_FOR_EVER)),
-    )
+def _create_broker_file(app: Celery) -> None:
+    with app.connection_for_write() as connection:
+        connection.default_channel.queue_names()
 
 
 @contextmanager
@@ -403,38 +400,44 @@ def simulating_worker(app: Celery, folder: Path, is_inline: bool, max_rounds: in
         if not is_inline:
             clock.stop()
         memory_broker.clear()
-        adapt = partial(adapt_plan, is_inline=is_inline)
-        plan = stack.enter_context(redirect_app_to_temporary_stores(app, folder, adapt))
+        files = stack.enter_context(ExitStack())  # They are closed after the app's own connections.
+        plan = stack.enter_context(redirect_app_to_temporary_stores(app, folder, is_simulated=True))
         stack.enter_context(
             patch.object(app, "backend_cls", f"celeriac.testing.results:Backend+{plan.results}")
         )
+        results = app.backend.file
+        files.enter_context(disposable_database(results.path, results.connection))
+        if IS_POSIX:
+            files.enter_context(disposable_database(folder / BROKER_FILE, partial(_create_broker_file, app)))
         simulation = stack.enter_context(closing(Simulation(app, clock, is_inline, max_rounds)))
         attach_runtime(app, replaced(runtime_of(app), simulated_worker=simulation))
         signals.after_task_publish.connect(simulation.on_task_sent, weak=False, dispatch_uid=id(simulation))
         stack.callback(signals.after_task_publish.disconnect, dispatch_uid=id(simulation))
-        stack.enter_context(_following_operator(simulation))
+        _follow_operator()
         yield simulation
     if simulation.worker_error is not None:
         raise simulation.worker_error
 
 
-@contextmanager
-def _following_operator(simulation: Simulation) -> Iterator[None]:
-    """Give `Operator` the records that the recorder would have written, and run the tasks that it releases."""
+def _followed(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Give a method of `Operator` the records that the recorder would have written, and run what it releases."""
 
-    def follow(method: Callable[..., Any]) -> Callable[..., Any]:
-        @wraps(method)
-        def followed(*args: Any, **kwargs: Any) -> Any:
-            simulation.record()
-            returned = method(*args, **kwargs)
-            simulation.on_release()
-            return returned
+    @wraps(method)
+    def follow(operator: Operator, *args: Any, **kwargs: Any) -> Any:
+        runtime = find_runtime(operator._app)
+        simulation = runtime and runtime.simulated_worker
+        if not isinstance(simulation, Simulation):
+            return method(operator, *args, **kwargs)
+        simulation.record()
+        returned = method(operator, *args, **kwargs)
+        simulation.on_release()
+        return returned
 
-        return followed
+    return follow
 
-    with ExitStack() as stack:
-        for name, method in list(vars(Operator).items()):
-            if inspect.isfunction(method) and not name.startswith("_"):
-                stack.callback(setattr, Operator, name, method)
-                setattr(Operator, name, follow(method))
-        yield
+
+@cache
+def _follow_operator() -> None:
+    for name, method in list(vars(Operator).items()):
+        if inspect.isfunction(method) and not name.startswith("_"):
+            setattr(Operator, name, _followed(method))

@@ -85,11 +85,13 @@ def unavailable_broker(url: str, folder: Path) -> Iterator[str]:
         yield url.replace(f":{urlsplit(url).port}", f":{not_listening.getsockname()[1]}")
 
 
-def observe(
-    project: Callable[..., Project], cells: Sequence[Cell], stores: Mapping[str, str], source: Path
-) -> dict[str, list[str]]:
-    """Return each cell's outcome and a summary of its evidence. The cells must have the same executor."""
-    [executor] = {cell.column.executor for cell in cells}
+def write_project(
+    project: Callable[..., Project],
+    cells: Sequence[Cell],
+    stores: Mapping[str, str],
+    source: Path,
+    executor: str,
+) -> Project:
     path = os.pathsep.join([str(Path(__file__).resolve().parents[1]), str(source)])
     shop = project(
         plan=write_plan(cells, stores, executor),
@@ -99,6 +101,25 @@ def observe(
     shop.write(CELLS_FILE.name, json.dumps({cell.name: cell.expected for cell in cells}))
     shop.write(LOG.name, "")
     (shop.folder / "seen").mkdir()
+    return shop
+
+
+def observe_in_test_mode(
+    project: Callable[..., Project], cells: Sequence[Cell], stores: Mapping[str, str], source: Path, mode: str
+) -> dict[str, list[str]]:
+    """Like `observe`, in a mode of `celeriac.testing` instead of on a worker."""
+    shop = write_project(project, cells, stores, source, "threads")
+    driver = shop.start(sys.executable, "-m", "calls.without_worker", mode)
+    assert driver.wait(within=380) == 0, driver.log
+    return json.loads((shop.folder / "outcomes.json").read_text())
+
+
+def observe(
+    project: Callable[..., Project], cells: Sequence[Cell], stores: Mapping[str, str], source: Path
+) -> dict[str, list[str]]:
+    """Return each cell's outcome and a summary of its evidence. The cells must have the same executor."""
+    [executor] = {cell.column.executor for cell in cells}
+    shop = write_project(project, cells, stores, source, executor)
     worker = shop.start_celeriac("worker", "all")
     shop.start_celeriac("beat")
     worker.wait_for_log(" ready.", within=180)

@@ -19,7 +19,7 @@ _SQS_EXIT_INTERVAL_S = 0.1
 
 
 def note(subject: str, event: str, **facts: Any) -> None:
-    line = json.dumps({"subject": subject, "event": event, **facts}, default=str)
+    line = json.dumps({"subject": subject, "event": event, "at": time.time(), **facts}, default=str)
     with LOG.open("a") as log:
         log.write(line + "\n")
 

@@ -205,7 +205,6 @@ def test_reminder_fires_after_24_hours_and_not_after_23(start, way):
         harness, work = start("manual", work=remind, tables=tables)
         due = datetime.now(UTC) + 24 * HOUR
         if way == "stored schedule":
-            harness.run()
             Operator(harness.app).set_schedule("reminder", celeriac.Schedule(task="work", at=due))
         elif way != "planned schedule":
             work.apply_async(countdown=86400 if way == "countdown" else None)
@@ -403,3 +402,53 @@ def test_operator_cancels_a_waiting_call(start):
     harness.advance("1h")
     assert result.state == "REVOKED"
     harness.ran.none()
+
+
+@pytest.mark.parametrize("mode", ["inline", "manual"])
+def test_items_of_a_map_skip_their_retries_and_their_rate(start, mode):
+    attempts = []
+
+    def flaky(item):
+        attempts.append((item, time.time()))
+        if len(attempts) < 3:
+            fail()
+        return item
+
+    harness, work = start(mode, 'rate = "1/h"\nretry = { limit = 2, backoff = "30s" }', flaky)
+    result = work.map([1, 2]).delay()
+    harness.advance("4h")
+    assert result.get() == [1, 2]
+    assert [item for item, _ in attempts] == [1, 1, 1, 2]
+    assert attempts[-1][1] - attempts[0][1] >= 3 * 3600
+    harness.sent.one()
+
+
+def test_schedule_that_a_task_stores_fires_on_time(start):
+    def book(is_reminder=False):
+        if not is_reminder:
+            schedule = celeriac.Schedule(task="work", at=due, args=[True])
+            Operator(harness.app).set_schedule("reminder", schedule)
+
+    harness, work = start("manual", work=book)
+    due = datetime.now(UTC).replace(microsecond=0) + 24 * HOUR
+    work.apply_async(countdown=60)
+    harness.advance("2d")
+    assert abs(harness.ran.one(args=[True]).at - due) < timedelta(seconds=1)
+
+
+def test_cancelled_task_is_undone_and_can_start_again(start):
+    undone = []
+
+    def export():
+        with celeriac.on_cancel("undo", lambda: undone.append(True)):
+            celeriac.sleep("wait", "1d")
+
+    harness, work = start("manual", "unique = {}", export)
+    first = work.delay()
+    harness.advance("1h")
+    Operator(harness.app).cancel(first.id)
+    harness.run()
+    assert (first.state, undone) == ("REVOKED", [True])
+    second = work.delay()
+    harness.advance("1d")
+    assert second.state == "SUCCESS"

@@ -72,7 +72,7 @@ def wrap_caller_transaction(database: Any) -> CallerTransaction:
     if isinstance(database, AsyncConnection):
         database = database.sync_connection
         if database is None:
-            raise _no_transaction_error(
+            raise no_transaction_error(
                 "celeriac.outbox()", "open the connection with `async with engine.begin()`"
             )
     if isinstance(database, Session):
@@ -227,7 +227,7 @@ class _DjangoTransaction:
         if self.source.vendor not in KINDS:
             raise unsupported_database_error(self.source.vendor, self._at)
         if not self.source.in_atomic_block:
-            raise _no_transaction_error(self._at, "put celeriac.outbox() inside `with transaction.atomic():`")
+            raise no_transaction_error(self._at, "put celeriac.outbox() inside `with transaction.atomic():`")
 
 
 class _PsycopgTransaction:
@@ -247,7 +247,7 @@ class _PsycopgTransaction:
 
     def _require_transaction(self) -> None:
         if self.source.autocommit and _has_no_open_transaction(self.source):
-            raise _no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
+            raise no_transaction_error("celeriac.outbox()", "put it inside `with connection.transaction():`")
 
 
 class AsyncPsycopgTransaction:
@@ -262,7 +262,7 @@ class AsyncPsycopgTransaction:
         self._depth = transaction_depth(connection)
         self._batches: list[_UninsertedMessages] = []
         if not self._depth:
-            raise _no_transaction_error(
+            raise no_transaction_error(
                 "celeriac.outbox()", "put it inside `async with connection.transaction():`"
             )
 
@@ -368,7 +368,7 @@ def _insert_now_or_defer(connection: Connection, batch: _UninsertedMessages) -> 
     if connection.dialect.name not in KINDS:
         raise unsupported_database_error(connection.dialect.name, at)
     if is_autocommit(connection):
-        raise _no_transaction_error(at, "use a connection whose isolation_level is not AUTOCOMMIT")
+        raise no_transaction_error(at, "use a connection whose isolation_level is not AUTOCOMMIT")
     if connection.dialect.is_async:
         _defer_insert_until_next_statement(connection, batch)
     else:
@@ -474,7 +474,8 @@ def _wake_relay_after_commit(session: Session) -> None:
             wakeup.wake_relay()
 
 
-def _no_transaction_error(at: str, fix: str) -> SendingError:
+def no_transaction_error(at: str, fix: str) -> SendingError:
+    """Return the error for an outbox block outside a transaction."""
     return SendingError(
         "SEND-012", "outbox() needs a transaction, but none is open.", at=at, fix=fix
     ).ending_with("Nothing was sent.")
