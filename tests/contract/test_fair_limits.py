@@ -595,6 +595,47 @@ def test_the_result_of_an_earlier_call_with_the_same_id_does_not_advance_the_key
     assert ledger.queued() == 1
 
 
+@pytest.mark.parametrize("is_in_transit", [True, None], ids=["found", "unsearchable"])
+@pytest.mark.parametrize("is_ignored", [False, True], ids=["returns", "Ignore"])
+def test_a_queued_retry_keeps_its_turn_although_the_run_that_sent_it_has_ended(
+    open_ledger, is_ignored, is_in_transit
+):
+    ledger = open_ledger(**ORDERED)
+
+    @ledger.app.task(name="shop.again", bind=True, shared=False)
+    def again(self, key):
+        ledger.note(f"attempt{self.request.retries}")
+        if not self.request.retries:
+            self.retry(throw=False, countdown=0)
+            if is_ignored:
+                raise Ignore
+
+    apply_policies_to_all_tasks(ledger.app)
+    again.delay("a")
+    ledger.send("a2")
+    ledger.deliver()
+    with patch.object(LostDependencyDetector, "is_task_in_transit", return_value=is_in_transit):
+        ledger.sweep_after_expiry()
+    assert ledger.run() == "attempt0 attempt1 a2"
+
+
+@pytest.mark.parametrize("is_in_transit", [True, None], ids=["found", "unsearchable"])
+def test_a_key_continues_after_the_discard_of_a_letter_that_has_no_hold(
+    open_ledger, monkeypatch, is_in_transit
+):
+    ledger = open_ledger(**ORDERED)
+    ledger.errors["a1"] = ValueError()
+    ledger.send("a1 a2")
+    with patch.object(LetterHolds, "add"):  # As by a worker that does not know the task.
+        assert ledger.run() == "a1"
+    monkeypatch.setattr(LostDependencyDetector, "is_task_in_transit", lambda *_: is_in_transit)
+    ledger.sweep_after_expiry()
+    assert ledger.run() == ""
+    assert ledger.operator.discard(ledger.letter()).done
+    ledger.sweep_after_expiry()
+    assert ledger.run() == "a2"
+
+
 @every_route
 def test_an_expired_lease_is_told_apart_from_a_call_that_never_started(open_ledger):
     permits = open_ledger().flow.context.permits
