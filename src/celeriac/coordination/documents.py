@@ -1,0 +1,52 @@
+"""Conditional updates of one versioned document. Functions raise `CoordinationError` during an outage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from itertools import count, islice
+from typing import TypeVar
+
+from celeriac.coordination.protocol import ABSENT, Coordination
+
+Value = TypeVar("Value", bound=bytes | None)
+
+
+class WriteConflict(Exception):
+    """Another process has written the document during every attempt to update it."""
+
+
+def update_document(
+    store: Coordination,
+    key: str,
+    change: Callable[[bytes | None], Value],
+    ttl: timedelta | None = None,
+    *,
+    max_attempts: int | None = None,
+) -> Value:
+    """Replace a document's value with `change(value)`, and start again if another process writes it in between.
+
+    Args:
+        change: Receives None for a missing document, and returns None to leave the document as it is.
+        ttl: The time until the written document expires, or None for no expiry.
+        max_attempts: None for no limit.
+
+    Returns:
+        The last result of `change`.
+
+    Raises:
+        WriteConflict: After `max_attempts`.
+    """
+    for _ in islice(count(), max_attempts):
+        current, version = store.load_document(key) or (None, ABSENT)
+        value = change(current)
+        if value is None or store.compare_and_swap(key, version, value, ttl) != ABSENT:
+            return value
+    raise WriteConflict(key)
+
+
+def overwrite_document(store: Coordination, key: str, value: bytes, ttl: timedelta | None = None) -> None:
+    """Replace a document's value, unless another process writes it at the same moment."""
+    with suppress(WriteConflict):
+        update_document(store, key, lambda _: value, ttl, max_attempts=1)
