@@ -25,6 +25,8 @@ FOURTH_RELEASE = "39c51df0"
 THIRD_RELEASE = "8c7048f5"
 SECOND_RELEASE = "793cd117"
 FIRST_RELEASE = "3abea960"
+#: The last commit of 0.6, which is the last release that does not note an ordered call's end under its ticket.
+SIXTH_RELEASE = "faba22ef"
 #: A build between 0.4 and 0.5. It is the last that does not name calls.
 UNNAMED_BUILD = "533ec291"
 #: The oldest build that can run beside this code.
@@ -164,14 +166,14 @@ class Installation:
     def command(self, release: str, *arguments: str) -> str:
         return self.run(release, "-m", "celeriac", *arguments)
 
-    def start_worker(self, release: str):
+    def start_worker(self, release: str, pool: str = "web"):
         options = ["--replica", str(next(self._replicas))]
         if release == "old" and not self._can_old_fork:
             plan = (self._shop.folder / "celeriac.toml").read_text()
             threaded = plan.replace("[pools.web]", '[pools.web]\nexecutor = "threads"')
             (self._shop.folder / "threads.toml").write_text(threaded)
             options += ["--plan", "threads.toml"]
-        worker = self._shop.start(*self._python(release), "-m", "celeriac", "worker", "web", *options)
+        worker = self._shop.start(*self._python(release), "-m", "celeriac", "worker", pool, *options)
         worker.wait_for_log("ready", within=120)
         return worker
 
@@ -450,3 +452,93 @@ def test_move_waits_for_a_limited_task_on_a_worker_of_an_early_build(project, pr
         assert site.run("new", "-c", MOVE, old, new).split() == ["UP-081"]
     finally:
         (shop.folder / "gate").touch()
+
+
+ORDERED_PLAN = f"""{PLAN}
+"shop.entry" = {{ key = "account", concurrency = 1, ordered = true, dead_letter = false }}
+
+[queues.slow]
+
+[pools.slow]
+queues = ["slow"]
+concurrency = 2
+"""
+#: The first call of each account ends in the way that the account is named after.
+ORDERED_TASK = """
+from celery.exceptions import Ignore
+
+@shared_task(name="shop.entry", bind=True)
+def entry(self, account, number):
+    with open(f"{account}.ticket", "w") as file:
+        file.write(self.request.get("x-celeriac-ticket"))
+    record(f"{account} {number}")
+    if number == 0 and account in ("ignored", "failed"):
+        raise Ignore() if account == "ignored" else ValueError(account)
+"""
+ACCOUNTS = ["stored", "unstored", "ignored", "failed", "late"]
+BACKLOG = 10
+SEND_FIRST_ENTRIES = f"""
+import celeriac
+app = celeriac.create_app()
+from shop_tasks import entry
+for account in {ACCOUNTS}:
+    entry.apply_async((account, 0), task_id=account, ignore_result=account == "unstored")
+"""
+#: Leaves what the death of a worker leaves after its acknowledgement, and sends a backlog behind that. The account
+#: "late" instead waits for an overdue call that is still queued, and that reuses the id of its ended call.
+SEND_BACKLOG_BEHIND_ENDED_CALLS = f"""
+import pathlib, time, celeriac
+from datetime import timedelta
+from celeriac.coordination.permits import ConcurrencyPermitRequest
+from celeriac.flow import get_flow_control
+app = celeriac.create_app()
+from shop_tasks import entry
+permits, moment = get_flow_control(app).context.permits, timedelta(milliseconds=1)
+
+for account in {ACCOUNTS}:
+    limit = f"shop/task/shop.entry={{account}}"
+    assert not permits.running_and_reserved_tickets(limit)
+    if account == "late":
+        entry.apply_async((account, 1), task_id=account, queue="slow")
+        [ticket] = permits.running_and_reserved_tickets(limit)
+    else:
+        ticket = pathlib.Path(f"{{account}}.ticket").read_text()
+        permits.acquire(ConcurrencyPermitRequest(limit, 1, ticket, 0), "dead!", moment)
+        while permits.read_holders([limit])[limit][0].state != "interrupted":
+            permits.release_next_parked_tasks(limit)
+    for number in range(2 if account == "late" else 1, {BACKLOG}):
+        entry.delay(account, number)
+    permits.reserve_permits([ConcurrencyPermitRequest(limit, 1, ticket, 0)], moment)
+    permits.release_next_parked_tasks(limit)
+"""
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.full(except_for=[f"{SIXTH_RELEASE}-redis-new-old"])
+@pytest.mark.parametrize(("before", "after"), [("old", "new"), ("new", "old")])
+@pytest.mark.parametrize("broker", BROKERS)
+@pytest.mark.parametrize("previous_source", [SIXTH_RELEASE], indirect=True)
+def test_releases_find_the_ends_of_the_ordered_calls_of_each_other(
+    request, project, previous_source, tmp_path, broker, before, after
+):
+    labels = [str(number) for number in range(BACKLOG)]
+    with running_redis(tmp_path) as redis:
+        environ = store_urls(request, broker, redis.url)
+        shop = project(plan=ORDERED_PLAN, tasks=TASKS + ORDERED_TASK, environ=environ)
+        site = Installation(shop, previous_source)
+        site.run(before, "-c", SEND_FIRST_ENTRIES)
+        first_worker = site.start_worker(before)
+        site.wait_for(ACCOUNTS, labels[:1])
+        assert first_worker.stop() == 0
+
+        # Only the other release can advance the keys.
+        site.run(before, "-c", SEND_BACKLOG_BEHIND_ENDED_CALLS)
+        site.start_worker(after)
+        site.wait_for(ACCOUNTS[:-1], labels)
+        assert [label for label in site.ran() if label.startswith("late")] == ["late 0"]
+
+        site.start_worker(before, "slow")
+        site.wait_for(ACCOUNTS, labels)
+        ran = (shop.folder / "ran.txt").read_text().splitlines()
+        for account in ACCOUNTS:
+            assert [line.split()[1] for line in ran if line.split()[0] == account] == labels, site.logs()

@@ -525,6 +525,13 @@ def make_ticket_for_copy(ticket: str, unique: str) -> str:
     return ticket[:-_COPY_DIGITS] + alias[-_COPY_DIGITS:]
 
 
+def call_of_ticket(ticket: str) -> str:
+    """Return the part of a ticket that the copies of its call share. A plain task id is returned whole."""
+    if task_id_of_ticket(ticket) == ticket:
+        return ticket
+    return ticket[:-_COPY_DIGITS]
+
+
 def are_of_one_call(ticket: str, other: str) -> bool:
     """Return whether two tickets belong to copies of one call. Sharing a task id is not enough."""
     is_alias = task_id_of_ticket(ticket) != ticket

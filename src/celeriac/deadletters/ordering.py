@@ -6,7 +6,6 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow import FlowControl, get_flow_control
 from celeriac.flow.ordered.ordering import LetterHold, LetterHolds
 from celeriac.flow.permits.dispatcher import RESERVATION
@@ -90,8 +89,7 @@ def continue_key(flow: FlowControl, hold: LetterHold, letter: Letter) -> None:
 def _release_key(flow: FlowControl, hold: LetterHold) -> None:
     """Start the next call of a key whose dead letter will not run under it."""
     if (reservation := flow.holds.reservation_of(hold)) is not None:
-        flow.endings.note_end(task_id_of_ticket(reservation.ticket))
-        flow.endings.end_turn(reservation.limit, reservation.ticket)
+        flow.endings.skip_turn(reservation.limit, reservation.ticket)
     flow.holds.remove(hold)
 
 

@@ -27,10 +27,14 @@ def ticket_of(message: TaskMessage) -> str:
 
 def assign_own_ticket(message: TaskMessage, unique: str) -> None:
     """Give a new `ordered` call a ticket with which it cannot take the turn of another call with its task id."""
+    if can_have_own_ticket(message):
+        message.ticket = make_second_ticket_for_task(permit_ticket_of_task_id(message.id), unique)
+
+
+def can_have_own_ticket(message: TaskMessage) -> bool:
+    """Return False if a task id ends like an alias, so that it would be taken for the ticket of another task."""
     default = permit_ticket_of_task_id(message.id)
-    # An id that looks like an alias cannot have one.
-    if task_id_of_ticket(default) == default:
-        message.ticket = make_second_ticket_for_task(default, unique)
+    return task_id_of_ticket(default) == default
 
 
 def has_own_ticket(message: TaskMessage) -> bool:

@@ -16,7 +16,6 @@ from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow.identity import key_from_task_arguments
 from celeriac.flow.interventions.revocations import store_endings
-from celeriac.flow.messages import ticket_of
 from celeriac.message import TaskMessage, stubs, wire
 from celeriac.message.attempt import may_have_run
 from celeriac.message.validation import PoisonTask
@@ -208,30 +207,24 @@ def _end_ordered_call(holder: Holder, outcome: Outcome) -> None:
         return
     message = _with_ordered_key(holder)
     match outcome:
-        case Succeeded() | Revoked() if _stores_result(flow, message):
-            pass
-        case Succeeded() | Revoked() | Failed(is_dead_letter=False):
-            flow.endings.note_end(message.id)
+        case Succeeded():
+            flow.endings.note_end(message, states.SUCCESS)
         case Ignored() | Continued(is_replaced=True):
-            flow.endings.note_ignored(message)
-            return
+            flow.endings.note_end(message, states.IGNORED)
+        case Revoked():
+            flow.endings.note_end(message, states.REVOKED)
+            flow.endings.end_turn_of(message)
+        case Failed(is_dead_letter=False):
+            flow.endings.note_end(message, states.FAILURE)
+            flow.endings.end_turn_of(message)
         case Merged() if _has_ended(flow, message):
-            pass  # A late copy has taken the key. If the call were unfinished, its other message would need the key.
-        case _:
-            return
-    if not isinstance(outcome, Succeeded):
-        flow.endings.end_turn_of(message)
-
-
-def _stores_result(flow: FlowControl, message: TaskMessage) -> bool:
-    task = flow.context.app.tasks.get(message.name)
-    is_ignored = message.headers.get("ignore_result") or task is None or task.ignore_result
-    return flow.context.has_result_backend and not is_ignored
+            # A late copy has taken the key. If the call were unfinished, its other message would need the key.
+            flow.endings.end_turn_of(message)
 
 
 def _has_ended(flow: FlowControl, message: TaskMessage) -> bool:
     with suppress(Exception):  # Each result backend has its own errors. The sweeper asks again.
-        return flow.endings.has_ended(message.id, message.call or ticket_of(message))
+        return flow.endings.has_ended(message)
     return False
 
 

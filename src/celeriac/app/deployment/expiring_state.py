@@ -46,7 +46,7 @@ def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
         newest_call_key(names.prefix),  # calls after which an older duplicate must not start
         names.permit_queue_name("task_rate", ""),  # named rates
         names.permit_queue_name("limit_rate", ""),  # named rates, and the pauses of `pause_limit`
-        names.document_key("ended:"),  # ordered calls that have ended without a result
+        names.document_key("ended:"),  # ordered calls that have ended
         names.document_key("turn:"),  # ordered calls that are waiting for a retry
         names.document_key("deferred:"),  # ordered calls that are waiting for a breaker or a rate
         names.document_key("batch-place:"),  # the last batch of each queue that keeps its order

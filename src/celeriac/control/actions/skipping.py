@@ -125,9 +125,8 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
             letters = [hold for hold in holds if flow.holds.limit_of(hold) in turns[task_id]]
             if task_id in unfinished:
                 _revoke(plan, app, task_id)
-            flow.endings.note_end(task_id)
             for limit, holder in turns[task_id].items():
-                flow.endings.end_turn(limit, holder.ticket)
+                flow.endings.skip_turn(limit, holder.ticket)
             for hold in letters:
                 flow.holds.remove(hold)
         entry.outcome = f"skipped {format_count(len(ids), 'ordered call')}"

@@ -2,8 +2,8 @@
 
 A run that succeeds gives up its permit. Any other keeps it as a reservation, until `finish` reports the call's end
 here. A reservation can also outlive its call, if a worker dies between the acknowledgement and the release, or if the
-broker discards the repeated send of a call that has run. The sweeper then finds the end in the result backend, or in
-the note that is kept here for a call without such a result.
+broker discards the repeated send of a call that has run. Every end is therefore noted under the call's ticket, where
+the sweeper finds it. `legacy` has the other forms, which 0.6 needs.
 """
 
 from __future__ import annotations
@@ -12,13 +12,19 @@ from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 
-from celery import states
-
 from celeriac.coordination import ABSENT
-from celeriac.coordination.permits import Permit, PermitHolder, are_of_one_call, task_id_of_ticket
+from celeriac.coordination.documents import overwrite_document
+from celeriac.coordination.permits import (
+    Permit,
+    PermitHolder,
+    are_of_one_call,
+    call_of_ticket,
+    task_id_of_ticket,
+)
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.messages import has_own_ticket, permit_ticket_of_task_id, ticket_of
+from celeriac.flow.messages import can_have_own_ticket, has_own_ticket, ticket_of
+from celeriac.flow.ordered import legacy
 from celeriac.flow.ordered.ordering import DelayedTurns, LetterHolds
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.releases import PermitReleaser
@@ -45,30 +51,24 @@ class OrderedCallEndings:
         self._dispatcher = dispatcher
         self._releaser = releaser
 
-    def note_end(self, task_id: str) -> None:
-        """Record the end of a call that leaves neither SUCCESS nor REVOKED in the result backend."""
-        _note_end(self._context, task_id)
+    def note_end(self, message: TaskMessage, state: str) -> None:
+        """Record that a worker has ended a call, with one of Celery's states."""
+        if can_have_own_ticket(message):
+            _note_end(self._context, ticket_of(message))
+        legacy.note_end(self._context, message, state)
 
-    def note_ignored(self, message: TaskMessage) -> None:
-        """Record the end of a call that has raised `Ignore`. Its id may not have ended: a replacement inherits it.
-
-        The sweeper knows the call only by its ticket, and a second copy of it can have another ticket.
-        """
-        for name in filter(None, (ticket_of(message), message.call)):
-            self._context.store.compare_and_swap(_ignored_key(self._context, name), ABSENT, b"1", _KEEP_NOTES)
-
-    def has_ended(self, task_id: str, name: str) -> bool:
-        """Return whether the end of a call, or of another with its id, is recorded.
-
-        Errors of the result backend propagate.
-
-        Args:
-            name: The call's name or its ticket.
-        """
-        keys = [_note_key(self._context, task_id), _ignored_key(self._context, name)]
-        if any(note is not None for note in self._context.store.load_documents(keys)):
+    def has_ended(self, message: TaskMessage) -> bool:
+        """Return whether the end of a message's call is recorded. Errors of the result backend propagate."""
+        ticket = ticket_of(message)
+        if _read_note(self._context, ticket) is not None:
             return True
-        return self._context.read_result_state(task_id) in (states.SUCCESS, states.REVOKED)
+        return legacy.has_ended(self._context, message.id, message.call or ticket)
+
+    def skip_turn(self, limit: str, ticket: str) -> None:
+        """Record the end of a call that will not run under its key, and advance the key."""
+        _note_end(self._context, ticket)
+        legacy.note_end_of_task_id(self._context, task_id_of_ticket(ticket))
+        self.end_turn(limit, ticket)
 
     def end_turn_of(self, message: TaskMessage) -> None:
         """Advance the key of a call that has ended, if the call has its turn."""
@@ -100,7 +100,8 @@ class OrderedCallEndings:
             holders = [holder for holder in self._read_holders(limit) if holder.state == "reserved"]
 
     def _is_leftover(self, limit: str, holder: PermitHolder) -> bool:
-        if self._context.store.load_document(_discarded_key(self._context, holder.ticket)) is not None:
+        note = _read_note(self._context, holder.ticket)
+        if note == _discard_note(holder.ticket) or legacy.was_discarded(self._context, holder.ticket):
             return True
         task_id = task_id_of_ticket(holder.ticket)
         first = self._context.permits.first_parked_messages(limit, 1)
@@ -110,9 +111,10 @@ class OrderedCallEndings:
             if is_in_transit is None:
                 return are_of_one_call(holder.ticket, first[0].ticket)
             return not is_in_transit
-        if not self.has_ended(task_id, holder.ticket):
+        if note is None and not legacy.has_ended(self._context, task_id, holder.ticket):
             return False
-        # Ids can be reused, so the end may be that of an earlier call, while this one has yet to start.
+        # A message may still need the turn: a retry that the run sent before it returned, a redelivery, or a later
+        # call whose ticket is only its reused task id.
         is_in_transit = self._is_in_transit(task_id)
         if is_in_transit is None:
             return holder.state == "interrupted"
@@ -149,26 +151,27 @@ def note_discarded_calls(context: FlowContext, messages: Sequence[TaskMessage]) 
     for message in limited:
         if not context.lines.is_ordered(message.name):
             continue
-        _note_end(context, message.id)
+        ticket = ticket_of(message)
         if has_own_ticket(message):
-            # Unlike its task id, this identifies the call, so the sweeper need not search for another message.
-            context.store.compare_and_swap(
-                _discarded_key(context, ticket_of(message)), ABSENT, b"1", _KEEP_NOTES
-            )
+            overwrite_document(context.store, _note_key(context, ticket), _discard_note(ticket), _KEEP_NOTES)
+        elif can_have_own_ticket(message):
+            _note_end(context, ticket)
+        legacy.note_discard(context, message)
 
 
-def _note_end(context: FlowContext, task_id: str) -> None:
-    context.store.compare_and_swap(_note_key(context, task_id), ABSENT, b"1", _KEEP_NOTES)
+def _note_end(context: FlowContext, ticket: str) -> None:
+    context.store.compare_and_swap(_note_key(context, ticket), ABSENT, b"ended", _KEEP_NOTES)
 
 
-def _note_key(context: FlowContext, task_id: str) -> str:
-    ticket = permit_ticket_of_task_id(task_id)
-    return context.names.document_key(f"ended:{short_sha256_digest(ticket)}")
+def _discard_note(ticket: str) -> bytes:
+    """Return the note which says that the message with this ticket is gone, so that nobody need search for it."""
+    return f"discarded {short_sha256_digest(ticket)}".encode()
 
 
-def _ignored_key(context: FlowContext, name: str) -> str:
-    return context.names.document_key(f"ended:ignored:{short_sha256_digest(name)}")
+def _read_note(context: FlowContext, ticket: str) -> bytes | None:
+    found = context.store.load_document(_note_key(context, ticket))
+    return None if found is None else found.value
 
 
-def _discarded_key(context: FlowContext, ticket: str) -> str:
-    return context.names.document_key(f"ended:discarded:{short_sha256_digest(ticket)}")
+def _note_key(context: FlowContext, ticket: str) -> str:
+    return context.names.document_key(f"ended:call:{short_sha256_digest(call_of_ticket(ticket))}")
