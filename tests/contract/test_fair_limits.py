@@ -334,7 +334,7 @@ def test_calls_with_one_id_that_a_worker_places_take_separate_turns(open_ledger)
     placer = CallPlacer(SimpleNamespace(app=ledger.app, connection_errors=()))
     ledger.errors["a1"] = ValueError()
     for name, expected in (("a1", "a1"), ("a2", "")):
-        with patch.object(ledger.flow.admission, "key_of_named_call", return_value=None):
+        with patch.object(ledger.flow.admission.named_calls, "find_key", return_value=None):
             ledger.app.send_task("shop.work", (name, "a"), task_id="reused")
         assert placer.park(ledger.fetch())
         assert ledger.run() == expected
@@ -385,7 +385,7 @@ class Killed(BaseException):
 @pytest.mark.parametrize("has_waiting_call", [True, False])
 def test_a_replay_that_is_not_sent_keeps_the_key_waiting(open_ledger, monkeypatch, error, has_waiting_call):
     # A sender that has just seen the limit full would park the replay, and the sweeper would then send it.
-    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 0)
+    monkeypatch.setattr("celeriac.flow.senders.routing._FULL_FOR_S", 0)
     ledger = open_ledger(**ORDERED)
     ledger.errors["a1"] = ValueError()
     ledger.send("a1 a2" if has_waiting_call else "a1")
@@ -490,7 +490,7 @@ def test_a_move_takes_the_wait_for_a_dead_letter_along(stopped, open_ledger):
 def test_a_dead_call_from_a_sender_without_the_plan_holds_its_key(open_ledger):
     ledger = open_ledger(**ORDERED)
     ledger.errors["a1"] = ValueError()
-    with patch.object(ledger.flow.admission, "key_of_named_call", return_value=None):
+    with patch.object(ledger.flow.admission.named_calls, "find_key", return_value=None):
         ledger.app.send_task("shop.work", ("a1", "a"))
     assert ledger.run() == "a1"
     ledger.send("a2")

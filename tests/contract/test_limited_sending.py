@@ -26,6 +26,7 @@ from celeriac.errors import BrokerUnavailable, CoordinationUnavailable, QueueFul
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.messages import decode_stored_message, encode_stored_message
 from celeriac.flow.permits.releases import PermitReleaser
+from celeriac.flow.senders.bounds import QueueBounds
 from celeriac.message import TaskMessage, wire
 from celeriac.plan import Sending, SharedLimit, Spool
 from celeriac.publish import batching, retrying
@@ -308,7 +309,7 @@ def test_a_repeated_idempotency_key_neither_runs_nor_holds_up_its_limit(make_sho
 def test_a_repeated_send_runs_once_if_only_one_copy_is_parked(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, names: str
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 0)
+    monkeypatch.setattr("celeriac.flow.senders.routing._FULL_FOR_S", 0)
     monkeypatch.setattr("celeriac.flow.permits.direct.DirectRoute.accepts", lambda *_: False)
     shop, ran = make_shop(Policy(concurrency=2)), []
     shop.a.delay("busy")
@@ -379,7 +380,7 @@ def test_an_unconfirmed_commit_is_repeated_once(make_shop: MakeShop, is_committe
 @transaction_only
 def test_a_send_that_the_broker_finds_too_long_parks_nothing(make_shop: MakeShop) -> None:
     shop = make_shop(ONE, queues={"default": Queue(max_length=2, when_full="reject")})
-    with patch.object(shop.flow.admission, "_count_tasks", return_value=-9), pytest.raises(QueueFull):
+    with patch.object(QueueBounds, "_count_tasks", return_value=-9), pytest.raises(QueueFull):
         send_many([shop.a.s(number) for number in range(3)])
     assert (shop.blocked(), steps(shop)) == ([], [])
 

@@ -323,7 +323,7 @@ class TaskMessageSender:
         )
 
     def _key_of_named_call(self, producer: Any, name: str, message: Any, given: dict[str, Any]) -> str | None:
-        """Return the key that gives a call of `send_task` its place in line, if it needs one."""
+        """Return the limit key of a `send_task` call, or None if its order does not matter."""
         headers, _, body, _ = message
         # Any other body is forwarded, or belongs to protocol 1.
         if wire.has_limit_key(given) or wire.has_limit_key(headers) or type(body) is not tuple:
@@ -334,7 +334,7 @@ class TaskMessageSender:
         args, kwargs, canvas = body
         is_awaited = any((canvas or {}).values()) or wire.has_caller(given)
         sender = producer if isinstance(producer, Publisher) else None
-        return flow.admission.key_of_named_call(name, args, kwargs, sender, is_awaited=is_awaited)
+        return flow.admission.named_calls.find_key(name, args, kwargs, sender, is_awaited=is_awaited)
 
     def _belongs_in_pool(self, producer: Any, headers: dict[str, Any]) -> bool:
         """Return whether a scheduled or limited task comes with a producer that only stands for the app's broker.

@@ -64,7 +64,7 @@ class CallPlacer:
         if policy_of(task).ordered:
             self._warn_of_unknown_order(task.name, arrived)
         try:
-            is_parked = get_flow_control(self._app).admission.join_line(message)
+            is_parked = get_flow_control(self._app).admission.places.join_line(message)
         except CoordinationError as error:
             emit("flow", "limit.blind", task=task.name, error=error.message)
             return False

@@ -169,7 +169,7 @@ def test_a_task_that_is_requeued_keeps_its_turn(
 def test_a_send_to_a_full_limit_is_one_request_and_still_finds_a_free_permit(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.admission._FULL_FOR_S", 3600)
+    monkeypatch.setattr("celeriac.flow.senders.routing._FULL_FOR_S", 3600)
     limited = make(Policy(concurrency=1))
     limited.send(1, 2)
     calls = count_calls(monkeypatch, SqlPermitStore, "reserve_permits", "park_tasks")

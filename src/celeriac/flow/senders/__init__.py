@@ -1,0 +1,1 @@
+"""The parts of `admission`, which is the sender's side of flow control."""

@@ -1,0 +1,102 @@
+"""Finds the key of a call by `send_task`, whose sender may not have imported the task."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from celeriac.errors import CeleriacError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.identity import canonical_limit_key, is_sequential, key_from_task_arguments
+from celeriac.flow.senders.requests import StoreRequests
+from celeriac.message.arguments import OMITTED, follow_path
+from celeriac.plan import policy_for
+from celeriac.publish.admission import (
+    MessageSender,
+)
+from celeriac.publish.errors import NotSent
+from celeriac.publish.send import Send
+
+
+class NamedCallKeys:
+    """Finds keys from a task's signature, or from the position that its workers have recorded."""
+
+    def __init__(self, context: FlowContext, requests: StoreRequests) -> None:
+        self._context = context
+        self._requests = requests
+        #: The tasks that are not imported here, and whose key this process has passed by position.
+        self._positional_tasks: set[str] = set()
+
+    def find_key(
+        self,
+        name: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        sender: MessageSender | None,
+        *,
+        is_awaited: bool,
+    ) -> str | None:
+        """Return the key of a call by `send_task` whose order matters, or None to leave its limits to the worker.
+
+        Raises:
+            NotSent: If only the coordination store knows the key's position, and it stays unavailable.
+        """
+        app = self._context.app
+        # Reading the tasks would finalize the app.
+        policy = (
+            self._context.policy_for_task(name) if app.finalized else policy_for(self._context.plan, name)
+        )
+        joins_sequential_batch = policy.concurrency == 1 and policy.batch is not None and not is_awaited
+        if not (is_sequential(policy) or joins_sequential_batch):
+            return None
+        if not (app.finalized or app.autofinalize):
+            return None
+        if policy.key is None:
+            return ""
+        try:
+            if getattr(task := app.tasks.get(name), "policy", None) is not None:
+                return key_from_task_arguments(task, args, kwargs)
+            value = self._key_argument(name, policy.key.partition(".")[0], args, kwargs, sender)
+            if (value := follow_path(value, policy.key)) is not OMITTED:
+                return canonical_limit_key(app, value)
+        except NotSent:
+            raise
+        except CeleriacError:  # The worker reports a call that arrives without its key.
+            pass
+        return None
+
+    def _key_argument(
+        self,
+        name: str,
+        parameter: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        sender: MessageSender | None,
+    ) -> object:
+        """Return the key argument of a task that is not imported here, or `OMITTED` to leave it to the worker."""
+        if parameter in kwargs and name not in self._positional_tasks:
+            return kwargs[parameter]
+        if args:
+            self._positional_tasks.add(name)
+        position = self._recorded_key_position(name, sender)
+        if position is None:
+            # Even a call that names its key, which would overtake those that the worker has yet to place.
+            return OMITTED
+        if position < len(args):
+            return kwargs.get(parameter, args[position])
+        return kwargs.get(parameter, OMITTED)
+
+    def _recorded_key_position(self, name: str, sender: MessageSender | None) -> int | None:
+        if not self._context.policy_for_task(name).ordered:
+            return None
+        lines = self._context.lines
+        if lines.key_position(name) is None and self._requests.is_store_visible_to_workers([]):
+
+            def load(send: Send) -> None:
+                self._requests.run_before_publishing(lines.load, send)
+
+            if sender is None:
+                load(Send(self._requests.deadline_s))
+            else:
+                sender.read_with_retries(name, load)
+        return lines.key_position(name)

@@ -1,0 +1,68 @@
+"""Gives calls their places in line, which are times on the coordination store's clock."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from functools import partial
+
+from celeriac.errors import CeleriacError, CoordinationError
+from celeriac.flow.context import FlowContext
+from celeriac.flow.permits.dispatcher import (
+    PermitDispatcher,
+)
+from celeriac.flow.senders.requests import StoreRequests
+from celeriac.message import TaskMessage
+from celeriac.publish.send import Send
+
+#: After a larger correction, continuing from the last place would put this sender behind all others.
+_MAX_CORRECTION_US = 1_000_000
+
+
+class LinePlaces:
+    """The places that one process gives out, in rising order."""
+
+    def __init__(self, context: FlowContext, dispatcher: PermitDispatcher, requests: StoreRequests) -> None:
+        self._context = context
+        self._dispatcher = dispatcher
+        self._requests = requests
+        self._last_position_us = 0
+
+    def join_line(self, message: TaskMessage) -> bool:
+        """Put a call in line for the worker that has received it, and return whether it was parked.
+
+        Raises:
+            CoordinationError: If the store does not respond in time.
+        """
+        send = Send(self._requests.deadline_s)
+        place = self.next_place(self.clock_offset_s(send))
+        handoffs = self._requests.run(partial(self._dispatcher.join_line, message, place), send)
+        if handoffs:
+            with suppress(CoordinationError):  # The sweeper completes them.
+                self._requests.run(
+                    partial(self._dispatcher.publish_released_tasks, handoffs), send, len(handoffs)
+                )
+        return handoffs is not None
+
+    def clock_offset_s(self, send: Send) -> float:
+        """Return how far the store's clock is ahead of this host's, as last measured."""
+        if self._context.store_is_sqlite_file:  # Its clock is this host's, and its driver may not be needed.
+            return 0.0
+        try:
+            clock = self._context.clock
+        except CeleriacError:  # The next step reports an unusable store, and an unavailable one.
+            return 0.0
+        if clock.is_stale:
+            with suppress(CoordinationError):
+                self._requests.run_before_publishing(clock.measure, send)
+        return clock.last_offset_s
+
+    def next_place(self, offset_s: float) -> int:
+        """Return the store's time in microseconds. A small correction of the offset does not reorder calls."""
+        now_us = time.time_ns() // 1000 + round(offset_s * 1e6)
+        last_us = self._last_position_us
+        place = now_us
+        if 0 <= last_us - now_us < _MAX_CORRECTION_US:
+            place = last_us + 1
+        self._last_position_us = place
+        return place
