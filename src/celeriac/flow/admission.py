@@ -28,9 +28,7 @@ from celeriac.flow.messages import (
     needs_place,
     permit_ticket_of_task_id,
 )
-from celeriac.flow.permits.dispatcher import (
-    PermitDispatcher,
-)
+from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.flow.senders.bounds import QueueBounds
 from celeriac.flow.senders.named_calls import NamedCallKeys
@@ -39,11 +37,7 @@ from celeriac.flow.senders.requests import StoreRequests, report_outage
 from celeriac.flow.senders.routing import MessageRouter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
-from celeriac.publish.admission import (
-    CallMerged,
-    HeldCall,
-    Publication,
-)
+from celeriac.publish.admission import CallMerged, HeldCall, Publication
 from celeriac.publish.send import Send
 from celeriac.system.deadlines import allow_for_size
 

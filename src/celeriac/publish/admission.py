@@ -124,11 +124,6 @@ class MessageSender(Protocol):
     def read_with_retries(self, task: str, read: Callable[[Send], None]) -> None: ...
 
 
-def is_subject_to_max_length(message: TaskMessage) -> bool:
-    """Return whether a message is a new task, which a full queue may refuse."""
-    return message.is_task and not (message.is_hand_off or message.is_repeat or message.is_dead_letter)
-
-
 class Publication:
     """Publishes the messages of one send, and tracks which of them the broker, the spool or the store has accepted."""
 

@@ -14,14 +14,13 @@ from collections.abc import Callable, Collection, Sequence
 from contextvars import ContextVar
 from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn
-from uuid import uuid4
 
 from celery.exceptions import Reject
 
 from celeriac.compat.celery import current_task
 from celeriac.events import emit
-from celeriac.message import TaskMessage, wire
-from celeriac.publish.admission import is_subject_to_max_length
+from celeriac.message import TaskMessage
+from celeriac.message.full_queues import is_new_task, mark_as_accepted
 from celeriac.publish.fallback import SpoolOrRaiseFallback, UnsentMessageHandler
 from celeriac.publish.send import Send
 from celeriac.system.backoff import Backoff
@@ -88,8 +87,8 @@ def exempt_from_own_queues(app: Celery, messages: Sequence[TaskMessage], bounded
         return
     consumed = app.amqp.queues.consume_from
     for message in messages:
-        if message.queue in bounded and message.queue in consumed and is_subject_to_max_length(message):
-            message.once = wire.HELD_ONCE + uuid4().hex
+        if message.queue in bounded and message.queue in consumed and is_new_task(message):
+            mark_as_accepted(message)
 
 
 def take_detour(messages: Sequence[TaskMessage], detour: Detour | None) -> bool:

@@ -27,18 +27,9 @@ from celeriac.message.codec import ForwardedBody
 from celeriac.message.keys import IdempotencyKey
 from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.admission import (
-    UPDATE_KEY,
-    Admission,
-    CallMerged,
-    HeldCall,
-    Publication,
-)
+from celeriac.publish.admission import UPDATE_KEY, Admission, CallMerged, HeldCall, Publication
 from celeriac.publish.batching import OnPublished, split_into_batches
-from celeriac.publish.continuations import (
-    exempt_from_own_queues,
-    find_continued_request,
-)
+from celeriac.publish.continuations import exempt_from_own_queues, find_continued_request
 from celeriac.publish.fallback import (
     CURRENT_OUTBOX_BLOCK,
     SpoolOrRaiseFallback,

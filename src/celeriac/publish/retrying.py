@@ -7,7 +7,6 @@ messages or raises an error. Only the messages that continue a running task have
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any
@@ -18,28 +17,18 @@ from kombu.exceptions import OperationalError
 from celeriac.errors import BrokerUnavailable, CoordinationError, QueueFull, SendingError
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_retry
+from celeriac.message.full_queues import count_demands
 from celeriac.message.keys import note_published
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.publish.admission import (
-    is_subject_to_max_length,
-)
 from celeriac.publish.batching import body_bytes, publish_batch
-from celeriac.publish.continuations import (
-    Continuation,
-    find_continued_request,
-    take_detour,
-)
-from celeriac.publish.fallback import (
-    SpoolOrRaiseFallback,
-    UnsentMessageHandler,
-)
+from celeriac.publish.continuations import Continuation, find_continued_request, take_detour
+from celeriac.publish.fallback import SpoolOrRaiseFallback, UnsentMessageHandler
 from celeriac.publish.send import MIN_PAUSE_S, Send
 from celeriac.publish.validation import ValidatingProducer
 from celeriac.runtime import max_length_of
 from celeriac.system.deadlines import deadline, transfer_time_s, waiting_clock
 from celeriac.transports.confirmed import PartlyRejected
 from celeriac.transports.registry import driver_of
-from celeriac.transports.sending import queue_too_small_error
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -256,11 +245,9 @@ class RetryingProducer(ValidatingProducer):
         """Return the error for an atomic batch that one of its queues could not take even if it were empty."""
         if not self._has_atomic_batches or len(batch) == 1:
             return None
-        counts = Counter(message.queue for message in batch if is_subject_to_max_length(message))
-        for queue, count in counts.items():
-            max_length = max_length_of(self._app, queue)
-            if max_length is not None and count > max_length:
-                return queue_too_small_error(queue, count, max_length)
+        for demand in count_demands(batch, partial(max_length_of, self._app)):
+            if not demand.can_ever_fit:
+                return _queue_too_small_error(*demand)
         return None
 
     def _reroute_errbacks(self, refused: Sequence[TaskMessage]) -> bool:
@@ -326,3 +313,13 @@ def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
         queue=queue,
         fix="send again later, start more workers, or raise max_length",
     )
+
+
+def _queue_too_small_error(queue: str, count: int, max_length: int) -> QueueFull:
+    return QueueFull(
+        "BROKER-010",
+        f'queue "{queue}" can never take these {count} tasks: they are stored all or none, '
+        f"and its max_length is {max_length}.",
+        queue=queue,
+        fix=f"send at most {max_length} tasks at a time, or raise max_length",
+    ).ending_with("Nothing was sent.")

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from copy import copy
 from typing import Any, cast
-from uuid import uuid4
 
 from celery import Celery
 from celery.app.task import Context
@@ -30,6 +29,7 @@ from celeriac.flow import FlowControl
 from celeriac.flow.identity import canonical_limit_key, key_from_task_arguments
 from celeriac.flow.key_names import PermitQueueSpec
 from celeriac.message import TaskMessage, wire
+from celeriac.message.full_queues import mark_as_accepted
 from celeriac.message.received import received_message
 from celeriac.protocols import BoundTask
 from celeriac.publish.errors import NotSent
@@ -142,7 +142,7 @@ def _as_accepted_work(errback: Signature) -> Signature:
     marked: Signature = errback.clone()
     for task in first_tasks_of_canvas(marked):
         message = TaskMessage(headers=dict(task.options.get("headers") or {}))
-        message.once = wire.ERRBACK_ONCE + uuid4().hex
+        mark_as_accepted(message, wire.ERRBACK_ONCE)
         task.set(headers=message.headers)
     return marked
 

@@ -11,8 +11,7 @@ from kombu.exceptions import InconsistencyError
 from kombu.transport.virtual.exchange import TopicExchange
 
 from celeriac.errors import BrokerError, QueueFull
-from celeriac.message import wire
-from celeriac.message.attempt import is_repeat
+from celeriac.message import full_queues
 from celeriac.system.deadlines import time_left_s
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
@@ -52,17 +51,6 @@ def queue_full_error(queue: str, length: int, max_length: int | None) -> QueueFu
     ).ending_with("Nothing was sent.")
 
 
-def queue_too_small_error(queue: str, count: int, max_length: int) -> QueueFull:
-    """Return the error for a batch that would not fit even into the empty queue."""
-    return QueueFull(
-        "BROKER-010",
-        f'queue "{queue}" can never take these {count} tasks: they are stored all or none, '
-        f"and its max_length is {max_length}.",
-        queue=queue,
-        fix=f"send at most {max_length} tasks at a time, or raise max_length",
-    ).ending_with("Nothing was sent.")
-
-
 class OutgoingMessage(NamedTuple):
     """A kombu payload to publish. `type` is the exchange type that the sender declared."""
 
@@ -73,15 +61,8 @@ class OutgoingMessage(NamedTuple):
 
     @property
     def is_subject_to_max_length(self) -> bool:
-        """Whether a full queue may reject this message. Retries, dead letters and other follow-ups are accepted."""
-        headers = self.message["headers"] or {}
-        return not (
-            is_repeat(headers)
-            or wire.is_dead_letter(headers)
-            or (
-                (key := wire.idempotency_key(headers)) is not None and not str(key).startswith(wire.SEND_ONCE)
-            )
-        )
+        """Whether a full queue may reject this message. See `message.full_queues`."""
+        return full_queues.is_subject_to_max_length(self.message["headers"] or {})
 
     @property
     def is_persistent(self) -> bool:

@@ -9,14 +9,14 @@ from contextlib import closing
 from datetime import UTC, datetime
 from random import uniform
 from typing import Any, NamedTuple
-from uuid import uuid4
 
 from celery.utils.log import get_logger
 
 from celeriac.events import emit
-from celeriac.message import TaskMessage, wire
+from celeriac.message import TaskMessage
 from celeriac.message.attempt import counted_retries
 from celeriac.message.codec import body_to_bytes, forwarded_properties, republishable
+from celeriac.message.full_queues import mark_as_accepted
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.time_limits import DEPLOY_WAIT, RENDERED_VARIABLE
 from celeriac.publish.shared import SharedPublisher
@@ -152,7 +152,7 @@ class Postponer:
     def _delayed_copy(self, received: Any, message: TaskMessage, queue: str, due_at: float) -> TaskMessage:
         if due_at > message.due_at:
             message.headers["eta"] = datetime.fromtimestamp(due_at, UTC).isoformat()
-        message.once = wire.HELD_ONCE + uuid4().hex
+        mark_as_accepted(message)
         if (runs := Runs.of(received)) is not None:
             message.crashes = unfinished_delivery_count(received)
             message.deferred_run = runs.own

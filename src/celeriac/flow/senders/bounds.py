@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from celeriac.errors import CeleriacError, CoordinationError, QueueFull
@@ -12,10 +11,8 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import REASONS
 from celeriac.flow.senders.requests import StoreRequests
 from celeriac.message import TaskMessage
-from celeriac.publish.admission import (
-    Publication,
-    is_subject_to_max_length,
-)
+from celeriac.message.full_queues import QueueDemand, count_demands
+from celeriac.publish.admission import Publication
 from celeriac.publish.send import Send
 
 _FULL_POLL_S = 0.1
@@ -34,8 +31,12 @@ class QueueBounds:
     def __init__(self, context: FlowContext, requests: StoreRequests) -> None:
         self._context = context
         self._requests = requests
-        queues = context.plan.queues.items()
-        self.queues = frozenset(name for name, queue in queues if queue.max_length is not None)
+        self._max_lengths = {
+            name: queue.max_length
+            for name, queue in context.plan.queues.items()
+            if queue.max_length is not None
+        }
+        self.queues = frozenset(self._max_lengths)
         self._queues_with_blocked: set[str] = set()
         self._next_blocked_check = 0.0
 
@@ -45,7 +46,7 @@ class QueueBounds:
 
     def has_blocked_tasks(self, messages: Sequence[TaskMessage], send: Send) -> bool:
         """Return whether one of these messages goes to a queue whose blocked tasks count against its `max_length`."""
-        queues = self._count_by_bounded_queue(messages).keys()
+        queues = {demand.queue for demand in count_demands(messages, self._max_lengths.get)}
         if queues and time.monotonic() >= self._next_blocked_check:
             labels = []
             pause_s = _BLOCKED_CHECK_S
@@ -64,31 +65,21 @@ class QueueBounds:
         """Count blocked tasks against their queue's `max_length`. Return the messages that were not spooled."""
         if not self.queues:
             return messages
-        send = publication.send
-        for name, count in self._count_by_bounded_queue(messages).items():
-            queue = self._context.plan.queues[name]
-            max_length = queue.max_length or 0
-            if count > max_length:
-                messages = publication.handle_full_queue(_too_small_error(name, count, max_length), messages)
-                continue
-            while (length := self._count_tasks(name, send)) + count > max_length:
-                if queue.when_full == "block" and send.has_time_for(0):
-                    send.pause(_FULL_POLL_S)
-                    continue
-                full = QueueFull(
-                    "SEND-022",
-                    f'queue "{name}" is full: {length} tasks are ready or blocked, and its max_length is '
-                    f"{max_length}, which leaves no room for {count} more.",
-                    queue=name,
-                    fix="send again later, raise the tasks' limits, or raise max_length",
-                ).ending_with("Nothing was sent.")
-                messages = publication.handle_full_queue(full, messages)
-                break
+        for demand in count_demands(messages, self._max_lengths.get):
+            if (error := self._wait_for_room(demand, publication.send)) is not None:
+                messages = publication.handle_full_queue(error, messages)
         return messages
 
-    def _count_by_bounded_queue(self, messages: Sequence[TaskMessage]) -> Counter[str]:
-        bounded = [message for message in messages if message.queue in self.queues]
-        return Counter(message.queue for message in bounded if is_subject_to_max_length(message))
+    def _wait_for_room(self, demand: QueueDemand, send: Send) -> QueueFull | None:
+        """Return None once the queue has room, or else the error that refuses the tasks."""
+        if not demand.can_ever_fit:
+            return _too_small_error(*demand)
+        may_wait = self._context.plan.queues[demand.queue].when_full == "block"
+        while not demand.fits(length := self._count_tasks(demand.queue, send)):
+            if not (may_wait and send.has_time_for(0)):
+                return _full_error(*demand, length)
+            send.pause(_FULL_POLL_S)
+        return None
 
     def _count_tasks(self, queue: str, send: Send) -> int:
         def count_blocked_and_ready() -> int:
@@ -114,6 +105,16 @@ class QueueBounds:
             for label in self._context.permits.groups_with_parked_tasks()
             if label.startswith(names.prefix) and names.parse_group_label(label).kind in REASONS
         ]
+
+
+def _full_error(name: str, count: int, max_length: int, length: int) -> QueueFull:
+    return QueueFull(
+        "SEND-022",
+        f'queue "{name}" is full: {length} tasks are ready or blocked, and its max_length is '
+        f"{max_length}, which leaves no room for {count} more.",
+        queue=name,
+        fix="send again later, raise the tasks' limits, or raise max_length",
+    ).ending_with("Nothing was sent.")
 
 
 def _too_small_error(queue: str, count: int, max_length: int) -> QueueFull:

@@ -11,9 +11,7 @@ from celeriac.flow.identity import canonical_limit_key, is_sequential, key_from_
 from celeriac.flow.senders.requests import StoreRequests
 from celeriac.message.arguments import OMITTED, follow_path
 from celeriac.plan import policy_for
-from celeriac.publish.admission import (
-    MessageSender,
-)
+from celeriac.publish.admission import MessageSender
 from celeriac.publish.errors import NotSent
 from celeriac.publish.send import Send
 

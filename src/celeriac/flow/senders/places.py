@@ -8,9 +8,7 @@ from functools import partial
 
 from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.flow.context import FlowContext
-from celeriac.flow.permits.dispatcher import (
-    PermitDispatcher,
-)
+from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.senders.requests import StoreRequests
 from celeriac.message import TaskMessage
 from celeriac.publish.send import Send

@@ -22,11 +22,7 @@ from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import PERMIT_KINDS
-from celeriac.flow.messages import (
-    needs_place,
-    ticket_of,
-    with_deduplication_key,
-)
+from celeriac.flow.messages import needs_place, ticket_of, with_deduplication_key
 from celeriac.flow.permits.dispatcher import (
     RESERVATION,
     BlockedMessage,
@@ -38,9 +34,7 @@ from celeriac.flow.senders.bounds import QueueBounds
 from celeriac.flow.senders.requests import StoreRequests, report_outage
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
-from celeriac.publish.admission import (
-    Publication,
-)
+from celeriac.publish.admission import Publication
 from celeriac.publish.batching import body_bytes
 from celeriac.publish.send import Send
 from celeriac.system.deadlines import allow_for_size
