@@ -23,7 +23,8 @@ from celery.exceptions import Reject
 from msgspec.structs import replace
 
 from celeriac.compat.celery import current_task
-from celeriac.coordination import ABSENT, open_coordination
+from celeriac.coordination import open_coordination
+from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
 from celeriac.events import emit
 from celeriac.origin import install_command
@@ -220,9 +221,7 @@ class PayloadStore:
     def _report_outage(self, error: OSError) -> None:
         plan, text = self._plan, redacted(f"a worker on {socket.gethostname()} has just reported: {error}")
         with closing(open_coordination(plan.coordination, plan.folder)) as store:
-            found = store.load_document(key := plan.name + OUTAGE_KEY)
-            version = found.version if found else ABSENT
-            store.compare_and_swap(key, version, text.encode(), timedelta(seconds=_OUTAGE_TTL_S))
+            overwrite_document(store, plan.name + OUTAGE_KEY, text.encode(), timedelta(seconds=_OUTAGE_TTL_S))
 
 
 def open_objects(plan: Plan) -> ObjectStore:

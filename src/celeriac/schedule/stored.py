@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.coordination.document_reader import schedule_index_key
+from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import CoordinationError, CoordinationUnavailable, ScheduleError
 from celeriac.events import emit
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, MAX_QUEUED_OCCURRENCES
@@ -218,8 +219,7 @@ class StoredSchedules:
         }
 
     def _write_deletion(self, key: str, at: float) -> None:
-        _, version = self._store.load_document(key) or (b"", ABSENT)
-        self._store.compare_and_swap(key, version, msgspec.json.encode(at), _KEEP_DELETIONS)
+        overwrite_document(self._store, key, msgspec.json.encode(at), _KEEP_DELETIONS)
 
     def _deletion_key(self, name: str) -> str:
         # The name can identify a customer, so it is not kept.

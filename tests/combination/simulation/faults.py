@@ -224,7 +224,7 @@ def describe_callers(depth: int) -> str:
     while frame is not None and len(names) < depth:
         module = frame.f_globals.get("__name__", "")
         is_relevant = module.startswith("celeriac.") and not module.startswith(
-            ("celeriac.stores", "celeriac.system")
+            ("celeriac.stores", "celeriac.system", "celeriac.coordination.documents")
         )
         if is_relevant and frame.f_code.co_name[0].isalpha():
             names.append(frame.f_code.co_name)

@@ -16,8 +16,9 @@ from msgspec.structs import replace
 
 from celeriac.app.deployment.releases import read_releases, releases_key, sqlite_file
 from celeriac.app.deployment.store_contents import list_contents
-from celeriac.coordination import ABSENT, open_coordination, open_document_reader, tables_exist
+from celeriac.coordination import open_coordination, open_document_reader, tables_exist
 from celeriac.coordination.document_reader import schedule_index_key
+from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import CeleriacError, PlanError, Severity
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -273,10 +274,7 @@ class StoreLocations:
             if (new := _Record(shared, sorted(own))) == old:
                 continue
             with suppress(CeleriacError), closing(open_coordination(url, plan.folder)) as store:
-                found = store.load_document(self._key)
-                store.compare_and_swap(
-                    self._key, found.version if found else ABSENT, msgspec.json.encode(new)
-                )
+                overwrite_document(store, self._key, msgspec.json.encode(new))
 
     def _merge(self, record: _Record) -> None:
         for location in record.locations:

@@ -20,7 +20,7 @@ from celery import states
 from msgspec.structs import replace
 
 from celeriac.app.pending.registry import PendingTasks
-from celeriac.coordination import ABSENT
+from celeriac.coordination.documents import overwrite_document
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
 from celeriac.message import TaskMessage
@@ -63,8 +63,7 @@ def record_arrival(source: PayloadStore, target: FlowContext, started_at: float)
 
 
 def _write_time(context: FlowContext, name: str, at: float) -> None:
-    found = context.store.load_document(key := context.names.prefix + name)
-    context.store.compare_and_swap(key, found.version if found else ABSENT, repr(at).encode())
+    overwrite_document(context.store, context.names.prefix + name, repr(at).encode())
 
 
 class PayloadSweeper:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from datetime import timedelta
 from typing import Any, Literal
@@ -21,6 +22,7 @@ from celeriac.control.acting import audited_action, current_actor, require_permi
 from celeriac.control.letters import LetterOperationResult
 from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.coordination import ABSENT, Coordination, open_coordination
+from celeriac.coordination.documents import WriteConflict, update_document
 from celeriac.errors import CeleriacError, ConsoleError
 from celeriac.message.user_data import Public, Target
 from celeriac.plan import Plan
@@ -264,18 +266,10 @@ class BulkOperationService:
         self._update_document("all", prepend_id)
 
     def _update_document(self, name: str, change: Callable[[bytes | None], bytes]) -> None:
-        """Replace a document's value with `change(value)`, and try again after a conflicting write."""
-        key = self._store_key(name)
-        for _ in range(_MAX_WRITE_ATTEMPTS):
-            found = self._store.load_document(key)
-            if found is None:
-                version = ABSENT
-                value = change(None)
-            else:
-                version = found.version
-                value = change(found.value)
-            if self._store.compare_and_swap(key, version, value, _RETENTION) != ABSENT:
-                return
+        with suppress(WriteConflict):
+            update_document(
+                self._store, self._store_key(name), change, _RETENTION, max_attempts=_MAX_WRITE_ATTEMPTS
+            )
 
     def _store_key(self, name: str) -> str:
         return f"{self._plan.name[:100]}:operation:{name}"

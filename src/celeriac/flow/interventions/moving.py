@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from celeriac.coordination import ABSENT
+from celeriac.coordination.documents import overwrite_document
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.interventions.overrides import Item, LimitOverride, Pause, PauseAndOverrideStore
@@ -60,9 +60,7 @@ def mark_as_copied(target: FlowContext, name: str, item: Pause | LimitOverride) 
 
 
 def _set_marker(target: FlowContext, name: str, item: Pause | LimitOverride, *, is_copied: bool) -> None:
-    key = _marker_key(target, name, item)
-    _, version = target.store.load_document(key) or (b"", ABSENT)
-    target.store.compare_and_swap(key, version, b"%d" % is_copied)
+    overwrite_document(target.store, _marker_key(target, name, item), b"%d" % is_copied)
 
 
 def _is_copied(target: FlowContext, name: str, item: Pause | LimitOverride) -> bool:

@@ -18,7 +18,8 @@ from typing import Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.coordination import ABSENT, Coordination, DocumentReader, open_document_reader
+from celeriac.coordination import Coordination, DocumentReader, open_document_reader
+from celeriac.coordination.documents import WriteConflict, update_document
 from celeriac.errors import CeleriacError, FlowError
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.key_names import StoreKeyNames
@@ -221,20 +222,20 @@ class PauseAndOverrideStore:
         read: Callable[[bytes | None], dict[str, Item]],
         change: Callable[[dict[str, Item]], dict[str, Item]],
     ) -> bool:
-        for _ in range(_MAX_WRITE_ATTEMPTS):
-            found = self._store.load_document(key)
-            current = read(found.value if found else None)
+        def encode_change(stored: bytes | None) -> bytes | None:
+            current = read(stored)
             changed = change(current)
-            if changed == current:
-                return False
-            version = found.version if found else ABSENT
-            if self._store.compare_and_swap(key, version, msgspec.json.encode(changed)) != ABSENT:
-                return True
-        raise FlowError(
-            "FLOW-010",
-            "the pauses and limit overrides are being changed by other processes.",
-            fix="try again in a moment",
-        )
+            return None if changed == current else msgspec.json.encode(changed)
+
+        try:
+            written = update_document(self._store, key, encode_change, max_attempts=_MAX_WRITE_ATTEMPTS)
+        except WriteConflict:
+            raise FlowError(
+                "FLOW-010",
+                "the pauses and limit overrides are being changed by other processes.",
+                fix="try again in a moment",
+            ) from None
+        return written is not None
 
 
 class PauseAndOverrideCache:

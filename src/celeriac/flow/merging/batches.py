@@ -18,6 +18,7 @@ from kombu.serialization import loads, prepare_accept_content, registry
 from kombu.utils.uuid import uuid
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination
+from celeriac.coordination.documents import update_document
 from celeriac.coordination.permits import UNLIMITED, ParkedMessage, ParkedTaskTransfer
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
@@ -120,18 +121,16 @@ class BatchCollector:
         """
         store = self._context.store
         key = self._names.document_key(f"batch-place:{short_sha256_digest(limit)}")
-        while True:
-            found = store.load_document(key)
-            if found is None:
+
+        def follow(stored: bytes | None) -> bytes:
+            if stored is None:
                 # Any previous batch is older than its record, which has expired.
-                version = ABSENT
                 previous = int((store.clock.now() - _PLACE_TTL.total_seconds()) * 1e6)
             else:
-                version = found.version
-                previous = int(found.value)
-            place = max(earliest, previous + 1)
-            if store.compare_and_swap(key, version, str(place).encode(), _PLACE_TTL) != ABSENT:
-                return place
+                previous = int(stored)
+            return str(max(earliest, previous + 1)).encode()
+
+        return int(update_document(store, key, follow, _PLACE_TTL))
 
     def _follows_unplaced_batch(self, first: ParkedMessage, own: Sequence[ParkedMessage]) -> bool:
         """Return whether another process has built a batch for the same `ordered` key, and not yet put it in line."""

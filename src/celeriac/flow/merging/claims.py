@@ -24,6 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.coordination import ABSENT, Coordination
+from celeriac.coordination.documents import overwrite_document, update_document
 from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.system.clock import Clock
@@ -478,12 +479,7 @@ class UniquenessClaimStore:
     def supersede_older_revisions(self, task_id: str, revision: int, latest_due: float) -> None:
         """Keep the older revisions of a task from running once it has no claim."""
         ttl = _HISTORY_TTL + timedelta(seconds=max(latest_due - self._now(), 0))
-        key = _oldest_revision_key(task_id)
-        store = self._store()
-        document = store.load_document(key)
-        store.compare_and_swap(
-            key, ABSENT if document is None else document.version, str(revision).encode(), ttl
-        )
+        overwrite_document(self._store(), _oldest_revision_key(task_id), str(revision).encode(), ttl)
 
     def record_newest_started_call(
         self, name: str, task_id: str, place: int, *, is_holder: bool
@@ -492,22 +488,21 @@ class UniquenessClaimStore:
 
         Between two holders of the claim, the later holder is the newer call, whatever the senders' clocks say.
         """
-        key = newest_call_key(name)
-        store = self._store()
-        while True:
-            document = store.load_document(key)
+        newest_id = ""
+
+        def record(stored: bytes | None) -> bytes | None:
+            nonlocal newest_id, is_holder
             newest_place, newest_id, was_holder = (
-                msgspec.json.decode(document.value) if document else (0, "", False)
+                (0, "", False) if stored is None else msgspec.json.decode(stored)
             )
             if newest_place > place and newest_id != task_id and not (is_holder and was_holder):
-                return str(newest_id)
-            is_holder = is_holder or (newest_id == task_id and was_holder)
-            value = msgspec.json.encode([max(place, newest_place), task_id, is_holder])
-            if (
-                store.compare_and_swap(key, document.version if document else ABSENT, value, _HISTORY_TTL)
-                != ABSENT
-            ):
                 return None
+            is_holder = is_holder or (newest_id == task_id and was_holder)
+            return msgspec.json.encode([max(place, newest_place), task_id, is_holder])
+
+        if update_document(self._store(), newest_call_key(name), record, _HISTORY_TTL) is None:
+            return newest_id
+        return None
 
     def _supersede_older_claim_revisions(self, claim: UniquenessClaim) -> None:
         if claim.edition:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac.coordination import ABSENT
+from celeriac.coordination.documents import overwrite_document
 from celeriac.coordination.permits import (
     LOST_RUN_RESERVATION,
     NO_PLACE,
@@ -267,9 +267,7 @@ class DelayedTurns:
         """Keep a call's turn, which is overdue after `ttl`. Raises `CoordinationError` during an outage."""
         store = self._context.store
         key = self._key_of(task_id_of_ticket(applicant.ticket))
-        found = store.load_document(key)
-        value = msgspec.json.encode([applicant.limit, applicant.ticket])
-        store.compare_and_swap(key, found.version if found else ABSENT, value, ttl)
+        overwrite_document(store, key, msgspec.json.encode([applicant.limit, applicant.ticket]), ttl)
         store.permits.extend_reservation(applicant, ttl)
 
     def find(self, task_ids: Sequence[str]) -> list[tuple[str, str]]:

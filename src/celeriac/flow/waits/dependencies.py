@@ -15,6 +15,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from celery.utils.time import maybe_timedelta
 
 from celeriac.coordination import ABSENT, ConditionalWrite
+from celeriac.coordination.documents import update_document
 from celeriac.coordination.permits import (
     MAX_HANDOFFS,
     RESEND_AFTER,
@@ -491,15 +492,16 @@ class TaskDependencyTracker:
 
     def _enable_outcome_tracking(self, *, tracks_outcomes: bool) -> None:
         """Record in the store that this plan uses dependencies. Workers of other plans do not track outcomes."""
-        store = self._context.store
-        key = self._names.document_key("after")
+        if self._is_tracking_enabled:
+            return
         value = b"after" if tracks_outcomes else b"event"
-        while not self._is_tracking_enabled:
-            found = store.load_document(key)
-            is_stored = found is not None and found.value in (b"after", value)
-            if is_stored or store.compare_and_swap(key, found.version if found else ABSENT, value) != ABSENT:
-                self._is_tracking_enabled = tracks_outcomes
-                return
+
+        def enable(stored: bytes | None) -> bytes | None:
+            return None if stored in (b"after", value) else value
+
+        update_document(self._context.store, self._names.document_key("after"), enable)
+        if tracks_outcomes:
+            self._is_tracking_enabled = True
 
 
 def _unstored_state(task_id: str, state: str) -> str:
