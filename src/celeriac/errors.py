@@ -133,7 +133,13 @@ class RecordsUnavailable(RecordsError):
 
 
 class CoordinationError(CeleriacError):
-    """The coordination store cannot be opened or used."""
+    """The coordination store cannot be opened or used.
+
+    Attributes:
+        is_store_full: Whether the store refused a write for lack of memory, so that the write had no effect.
+    """
+
+    is_store_full: bool = False
 
 
 class CoordinationUnavailable(CoordinationError):

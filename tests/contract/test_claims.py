@@ -284,7 +284,7 @@ def test_released_call_is_left_to_the_process_that_is_publishing_it(
     released = claims.end_claim(one.name, AGAIN, first, "failed")
     monkeypatch.setattr(claims, "load_claim", publish_after_the_first_look)
     if rival == "sweeper":
-        one.take(claims.await_hand_over(one.name))
+        one.take(claims.wait_for_handoff(one.name))
     elif rival == "same task ends":
         one.take(claims.end_claim(one.name, AGAIN, first, "failed"))
     elif rival == "other task ends":

@@ -21,6 +21,7 @@ from redis import Redis
 import celeriac
 from applications.inline_shop import MakeShop, Shop
 from celeriac import NotSent, Policy, Queue, Unique, send_many
+from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.errors import BrokerUnavailable, CoordinationUnavailable, QueueFull
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
@@ -232,6 +233,19 @@ def test_a_full_server_refuses_new_tasks_and_drains(make_shop: MakeShop, client:
     with pytest.raises(NotSent, match="Nothing was sent"):
         shop.a.delay("refused")
     assert steps(shop) == [[0], [1], [2]]
+
+
+@pytest.mark.parametrize("route", ["hand-off"])
+def test_a_full_store_says_that_it_has_parked_nothing(make_shop: MakeShop, client: Redis) -> None:
+    permits = make_shop().flow.store.permits
+    request = ParkTaskRequest(
+        ConcurrencyPermitRequest("limit", 0, "ticket", 0), "group", b"message", timedelta()
+    )
+    client.config_set("maxmemory", 1)
+    with pytest.raises(CoordinationUnavailable) as raised:
+        permits.park_tasks([request], is_new=True)
+    assert raised.value.is_store_full
+    assert permits.find_parked_task("ticket") is None
 
 
 @direct_only

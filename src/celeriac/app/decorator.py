@@ -131,11 +131,6 @@ def task(function: Callable[..., Any] | None = None, /, *, app: Celery | None = 
     return Proxy(_resolve_shared_task, (shared_task(**options, **_METHODS)(function),))
 
 
-def is_celeriac_task(candidate: Any) -> bool:
-    """Return whether a task was defined with `@celeriac.task`."""
-    return hasattr(candidate, "adelay")
-
-
 def _offer_app_to_celery_command(module_name: str) -> None:
     """Let `celery -A MODULE` find the plan's app in a task module, if the program creates no app itself.
 

@@ -313,8 +313,8 @@ class TaskRunLimitEnforcer:
             own = [item for item in run.permits if item[1].run.endswith(ORDERED_RUN)]
             run.permits = [item for item in run.permits if item not in own]
             self._release_permits(msgspec.structs.replace(run, permits=own, unused=[]), None)
-        is_ordered = any(limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits)
-        if is_ordered and after_run is not None:
+        is_sequential = any(limit.capacity == 1 and limit.kind != "equal" for limit, _ in run.permits)
+        if is_sequential and after_run is not None:
             after_run.append(partial(self._release_after_run, msgspec.structs.replace(run)))
             run.permits = []
             run.unused = []

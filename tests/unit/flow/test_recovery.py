@@ -30,6 +30,8 @@ from support.waiting import eventually
 pytestmark = pytest.mark.typical
 
 OUTAGE = CoordinationUnavailable("COORD-003", "the store is down")
+STORE_FULL = CoordinationUnavailable("COORD-003", "out of memory")
+STORE_FULL.is_store_full = True
 RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
 ONE_AT_A_TIME = Policy(concurrency=1)
 UNIQUE = Policy(key="key", unique=Unique())
@@ -112,7 +114,7 @@ def test_a_duplicate_runs_if_the_claim_ends_just_before_it_is_held(
 
 @pytest.mark.parametrize(
     ("error", "loses_reply"),
-    [(CoordinationUnavailable("COORD-003", "used memory > 'maxmemory'"), False), (OUTAGE, True)],
+    [(STORE_FULL, False), (OUTAGE, True)],
     ids=["store is full", "reply is lost"],
 )
 def test_a_task_whose_parking_failed_runs_once(

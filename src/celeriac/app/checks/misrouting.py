@@ -11,7 +11,6 @@ from pathlib import Path
 from celery import Celery, Task
 from celery.local import Proxy
 
-from celeriac.app.decorator import is_celeriac_task
 from celeriac.compat.celery import has_created_other_app
 from celeriac.errors import PlanError
 from celeriac.plan import Plan
@@ -60,7 +59,7 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
     modules = [
         name
         for name in plan.imports
-        if any(task.app is app and not is_celeriac_task(task) for task in _tasks_in_module(name))
+        if any(task.app is app and not _is_celeriac_task(task) for task in _tasks_in_module(name))
     ]
     if not modules or _has_module_that_creates_app(plan.folder):
         return []
@@ -118,3 +117,8 @@ def _find_import_path_of_app(app: Celery, task_module: str) -> str:
             if value is app and name.partition(".")[0] not in ("celery", "__main__"):
                 return f"{name}:{variable}"
     return task_module
+
+
+def _is_celeriac_task(candidate: object) -> bool:
+    """Return whether a task was defined with `@celeriac.task`."""
+    return hasattr(candidate, "adelay")

@@ -122,7 +122,7 @@ def show_overview(context: ConsoleContext, request: PageRequest) -> PageContent:
         checked_at=report.at if report else None,
     )
     sentence = " ".join(_summarize(overview, report, pauses.value or ()))
-    overview = replace(overview, sentence=sentence or _describe_calm(overview))
+    overview = replace(overview, sentence=sentence or _describe_healthy_system(overview))
     last_hour = None
     if context.history.is_recording_enabled:
         last_hour = metrics.read_chart_series(context, "hour").value
@@ -146,7 +146,7 @@ def _is_background_advice(incident: Incident) -> bool:
     return not (incident.level == "trouble" or cause.subject or cause.since or cause.rule == "nothing-runs")
 
 
-def _describe_calm(overview: Overview) -> str:
+def _describe_healthy_system(overview: Overview) -> str:
     verdict = f"health checks found no problems{', but have advice' if overview.problems else ''}."
     # The queues are read more often than the checks run, so one may be late before it has a card.
     is_late = any(queue.is_late or queue.is_unread for queue in overview.queues)

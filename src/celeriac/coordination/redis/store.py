@@ -33,7 +33,7 @@ from celeriac.coordination.redis.streams import RedisStreamStore
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
 from celeriac.plan.brokers import redis_key_prefix_from_url
 from celeriac.stores.redis import open_redis
-from celeriac.stores.redis_errors import classify_error, error_message
+from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.stores.scripts import ALSO_WHEN_FULL, EncodedScriptKeys, LuaScript
 
@@ -431,17 +431,20 @@ class RedisCoordination:
             yield
         except exceptions.RedisError as error:
             detail = redacted(error_message(error))
-            if classify_error(error).is_transient:
+            kind = classify_error(error)
+            if kind.is_transient:
                 # After a failover, the old master replies READONLY. Reconnecting makes the next call find the new
                 # one.
                 self._runner.disconnect()
                 self._client.connection_pool.disconnect(inuse_connections=False)
-                raise CoordinationUnavailable(
+                outage = CoordinationUnavailable(
                     "COORD-003",
                     f"the coordination store is unavailable: {detail}.",
                     at=self.redacted_url,
                     fix="start the server, or fix [celeriac].coordination",
-                ) from error
+                )
+                outage.is_store_full = kind is RedisErrorKind.FULL
+                raise outage from error
             raise CoordinationError(
                 "COORD-004", f"the coordination store failed: {detail}.", at=self.redacted_url
             ) from error

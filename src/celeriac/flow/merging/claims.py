@@ -395,7 +395,7 @@ class UniquenessClaimStore:
         decision = self._update_claim_atomically(name, compute_claim_update)
         # A task that runs does this when it ends. Waiting now would delay a start that a rate has already counted.
         if decision.is_handing_over and not decision.runs:
-            return decision._replace(to_send=self.await_hand_over(name))
+            return decision._replace(to_send=self.wait_for_handoff(name))
         return decision
 
     def end_claim(self, name: str, rule: DuplicateCallRule, task_id: str, ending: Ending) -> bytes:
@@ -419,9 +419,9 @@ class UniquenessClaimStore:
         seen = self._seen.get(name)
         guess = seen if seen and seen.claim and not seen.claim.edition else None
         released = self._update_claim_atomically(name, compute_claim_update, guess)
-        return self.await_hand_over(name) if released is None else released
+        return self.wait_for_handoff(name) if released is None else released
 
-    def await_hand_over(self, name: str) -> bytes:
+    def wait_for_handoff(self, name: str) -> bytes:
         """Wait for the process that has released a held message to publish it. Return the message if it does not.
 
         RabbitMQ and SQS do not recognize a second copy of a message, so publishing it at once could run it twice.

@@ -327,7 +327,7 @@ class UniqueTaskCoordinator:
         message = decode_stored_message(marker.message)
         claim = self.claims.load_claim(name)
         if claim is not None and claim.to_send:
-            self._publish_waiting_duplicate(name, self.claims.await_hand_over(name))
+            self._publish_waiting_duplicate(name, self.claims.wait_for_handoff(name))
         elif claim is None or message.id not in claim.held or claim.task_id == message.id:
             self._context.permits.remove_parked_task(marker.limit, marker.ticket)
         elif self._is_claiming_task_gone(name, claim):
@@ -343,7 +343,7 @@ class UniqueTaskCoordinator:
                     self.park_duplicate_marker(name, call.message)
 
     def _end_claim_of_lost_task(self, name: str, rule: DuplicateCallRule, task_id: str) -> None:
-        if never_published := self.claims.await_hand_over(name):
+        if never_published := self.claims.wait_for_handoff(name):
             self._publish_waiting_duplicate(name, never_published)
             return
         ending: Ending = "failed" if self._read_revoked_marker(task_id) is None else "revoked"

@@ -225,7 +225,7 @@ class MessageRouter:
                 with allow_for_size(body_bytes(copies)):
                     return self._requests.run_for_place(park, publication.send, len(blocked))
             except CoordinationError as error:
-                if not _is_out_of_memory(error):
+                if not error.is_store_full:
                     publication.send.in_doubt = True
                 raise
 
@@ -249,7 +249,7 @@ class MessageRouter:
                 return self._requests.run_before_publishing(park, publication.send, len(messages))
         except CoordinationError as error:
             report_outage(messages, error)
-            if was_skipping or _is_out_of_memory(error):
+            if was_skipping or error.is_store_full:
                 publication.publish(messages)
             else:
                 # The store may have them after all. With the same keys, the broker accepts only one copy.
@@ -275,7 +275,3 @@ def _time_to_confirm(send: Send, has_ordered_call: bool) -> timedelta:
         # The store may fail after the call is published, and the confirmation must not come too late then.
         return RESERVATION
     return min(timedelta(seconds=max(send.store_left_s, 0.0) + _CONFIRM_MARGIN_S), RESERVATION)
-
-
-def _is_out_of_memory(error: CoordinationError) -> bool:
-    return "maxmemory" in error.message
