@@ -92,9 +92,9 @@ class KeyWait(NamedTuple):
         if self.cause == "running":
             return first
         if self.cause == "breaker":
-            return f"see which breaker is open, and how to close it: {first}"
+            return f"see which breaker is open, and close it once its service works: {first}"
         if self.cause == "rate":
-            return f"see which rate it is waiting for: {first}"
+            return f"see the rate, and raise it if the service allows that: {first}"
         purpose = "see where it is" if self.letter is None else "fix the cause and replay it"
         return f"{purpose}: {first}; to continue without it, skip it: {skip}"
 
@@ -104,6 +104,11 @@ class KeyWait(NamedTuple):
         skip = f"celeriac skip {task_id}"
         if self.letter is not None:
             return f"celeriac dead replay {shell_quote(self.letter)}", skip
+        # On some brokers, `why` cannot find a deferred call.
+        if self.cause == "breaker":
+            return "celeriac breakers", skip
+        if self.cause == "rate":
+            return "celeriac limits", skip
         return f"celeriac why {task_id}", skip
 
 
