@@ -29,6 +29,7 @@ from celeriac.runtime import max_length_of
 from celeriac.system.deadlines import deadline, transfer_time_s, waiting_clock
 from celeriac.transports.confirmed import PartlyRejected
 from celeriac.transports.registry import driver_of
+from celeriac.transports.sending import queue_too_small_error
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -247,7 +248,7 @@ class RetryingProducer(ValidatingProducer):
             return None
         for demand in count_demands(batch, partial(max_length_of, self._app)):
             if not demand.can_ever_fit:
-                return _queue_too_small_error(*demand)
+                return queue_too_small_error(*demand)
         return None
 
     def _reroute_errbacks(self, refused: Sequence[TaskMessage]) -> bool:
@@ -313,13 +314,3 @@ def _queue_full_error(refused: PartlyRejected, queue: str) -> QueueFull:
         queue=queue,
         fix="send again later, start more workers, or raise max_length",
     )
-
-
-def _queue_too_small_error(queue: str, count: int, max_length: int) -> QueueFull:
-    return QueueFull(
-        "BROKER-010",
-        f'queue "{queue}" can never take these {count} tasks: they are stored all or none, '
-        f"and its max_length is {max_length}.",
-        queue=queue,
-        fix=f"send at most {max_length} tasks at a time, or raise max_length",
-    ).ending_with("Nothing was sent.")

@@ -51,6 +51,17 @@ def queue_full_error(queue: str, length: int, max_length: int | None) -> QueueFu
     ).ending_with("Nothing was sent.")
 
 
+def queue_too_small_error(queue: str, count: int, max_length: int) -> QueueFull:
+    """Return the error for a batch that would not fit even into the empty queue."""
+    return QueueFull(
+        "BROKER-010",
+        f'queue "{queue}" can never take these {count} tasks: they are stored all or none, '
+        f"and its max_length is {max_length}.",
+        queue=queue,
+        fix=f"send at most {max_length} tasks at a time, or raise max_length",
+    ).ending_with("Nothing was sent.")
+
+
 class OutgoingMessage(NamedTuple):
     """A kombu payload to publish. `type` is the exchange type that the sender declared."""
 
