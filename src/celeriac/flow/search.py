@@ -6,7 +6,7 @@ from typing import Protocol
 
 
 class PendingSearch(Protocol):
-    """Searches the broker, the spool and the outbox. Only a worker's sweeper uses it."""
+    """Searches the broker, the spool and the outbox. A sender uses it only for a unique task that is late."""
 
     def is_task_lost(self, task_id: str, awaited_since: float, was_sent: bool) -> bool:
         """Return whether a task that has been awaited since a given time is no longer pending anywhere."""

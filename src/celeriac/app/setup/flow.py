@@ -13,7 +13,7 @@ def create_flow_control(plan: Plan, app: Celery) -> FlowControl:
     """Return flow control that publishes through an app, and can search that app's pending tasks."""
 
     def open_search() -> PendingSearch:
-        # A process that only sends never searches, so it does not import the stores of pending tasks.
+        # A process that only sends rarely searches, so it does not import the stores of pending tasks.
         from celeriac.app.pending.predecessors import LostDependencyDetector  # noqa: PLC0415
 
         return LostDependencyDetector(app)

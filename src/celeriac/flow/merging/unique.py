@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 
@@ -17,7 +18,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     make_second_ticket_for_task,
 )
-from celeriac.errors import CoordinationError
+from celeriac.errors import CeleriacError, CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked, Superseded
@@ -51,6 +52,8 @@ from celeriac.units import parse_duration
 _LOST_IF_EMPTY_S = 60.0
 #: The same, however long the queue is.
 _LOST_S = 3600.0
+#: The most messages in a queue that is searched for such a task.
+_LONGEST_SEARCH = 10_000
 #: How long a task waits for the store in order to end its claim.
 _END_TIMEOUT_S = 5.0
 _REVOKED_TTL = timedelta(days=1)
@@ -403,7 +406,23 @@ class UniqueTaskCoordinator:
             return False
         if f"queue:{claim.queue}" in self._context.overrides.active_pauses() and claim.is_sent:
             return False
-        return late_s > _LOST_S or not claim.queue or self._context.queue_length(claim.queue) == 0
+        if not claim.queue:
+            return True
+        length = self._context.queue_length(claim.queue)
+        if length != 0 and late_s <= _LOST_S:
+            return False
+        is_search_cheap = length is not None and length <= _LONGEST_SEARCH
+        return not (is_search_cheap and self._is_message_found(claim))
+
+    def _is_message_found(self, claim: UniquenessClaim) -> bool:
+        """Return whether the broker shows the claim's message, in a backlog or in a busy worker."""
+        # The message of a task that has been replaced may be the outdated one.
+        if claim.issued or claim.edition or not claim.is_sent:
+            return False
+        search = self._context.search
+        with suppress(CeleriacError):
+            return search is not None and bool(search.is_task_in_transit(claim.task_id))
+        return False
 
 
 def _is_unique_task_message(message: TaskMessage) -> bool:
