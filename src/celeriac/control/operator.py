@@ -29,7 +29,7 @@ from celeriac.events import emit
 from celeriac.pending import PendingState, TaskFilter, TaskLookupResult, TaskScanResult
 from celeriac.plan import Plan, Schedule
 from celeriac.records import LetterFilter, RunRecord, RunState
-from celeriac.runtime import configured_plan
+from celeriac.runtime import configured_plan, runtime_of
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -271,7 +271,8 @@ class Operator:
         """
         with self._open_schedules() as schedules:
             is_changed = schedules.set(name, schedule)
-            if reason := schedules.why_unsent():
+            has_simulated_beat = runtime_of(self._app).simulated_worker is not None
+            if not has_simulated_beat and (reason := schedules.why_unsent()):
                 emit("schedule", "schedule.unsent", error=reason)
             return is_changed
 

@@ -9,12 +9,15 @@ from __future__ import annotations
 import math
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from unittest.mock import patch
 
 from celeriac.system.clock import SYSTEM
+
+Shift = Callable[[timedelta], object]
 
 
 class SimulatedClock:
@@ -24,7 +27,8 @@ class SimulatedClock:
         self._stack = ExitStack()
         self._travel = self._stack.enter_context(ExitStack())
         self._is_travelling = False
-        self._skipped = timedelta()
+        #: How far each replacement of the clock has been moved, by the function that moves it.
+        self._skipped: defaultdict[Shift, timedelta] = defaultdict(timedelta)
         # A store in a file measures time on the monotonic clock, which time-machine leaves alone.
         booted_at = time.time() - SYSTEM.steady()
         self._stack.enter_context(
@@ -32,7 +36,8 @@ class SimulatedClock:
         )
 
     def close(self) -> None:
-        """Return to the real time."""
+        """Return to the real time, or to that of a replacement which outlives the test."""
+        self._take_back({})
         self._stack.close()
 
     def stop(self) -> None:
@@ -47,24 +52,27 @@ class SimulatedClock:
         shift = _find_shifter() or self._start_travel(tick=True)
         step = timedelta(microseconds=math.ceil(seconds * 1e6))
         shift(step)
-        self._skipped += step
+        self._skipped[shift] += step
 
     @contextmanager
     def returning(self) -> Iterator[None]:
         """Take back the time that is skipped during the block."""
         was_travelling = self._is_travelling
-        skipped_before = self._skipped
+        skipped_before = dict(self._skipped)
         try:
             yield
         finally:
+            self._take_back(skipped_before)
             if self._is_travelling and not was_travelling:
                 self._travel.close()
                 self._is_travelling = False
-            elif self._skipped != skipped_before and (shift := _find_shifter()):
-                shift(skipped_before - self._skipped)
-            self._skipped = skipped_before
 
-    def _start_travel(self, *, tick: bool) -> Callable[[timedelta], object]:
+    def _take_back(self, kept: Mapping[Shift, timedelta]) -> None:
+        for shift, skipped in self._skipped.items():
+            shift(kept.get(shift, timedelta()) - skipped)
+        self._skipped = defaultdict(timedelta, kept)
+
+    def _start_travel(self, *, tick: bool) -> Shift:
         import time_machine  # noqa: PLC0415 - it imports pytest, and most inline tests skip nothing
 
         # A whole number of microseconds survives the conversions to and from `datetime`.
@@ -79,7 +87,7 @@ def _read_wall() -> float:
     )  # freezegun replaces the module's attribute, so a reference to the function would miss it.
 
 
-def _find_shifter() -> Callable[[timedelta], object] | None:
+def _find_shifter() -> Shift | None:
     """Return the function that moves the clock, if a library has replaced it."""
     # Neither library has a public way to reach a replacement that somebody else has started.
     freezegun = sys.modules.get("freezegun.api")
