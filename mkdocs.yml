@@ -30,6 +30,13 @@ nav:
       - Example projects: docs/systems.md
       - Project templates: docs/how-to/templates.md
       - Guided tour: docs/how-to/tutorial.md
+  - Recipes:
+      - Mail: docs/recipes/mail.md
+      - Incoming webhooks: docs/recipes/incoming-webhooks.md
+      - Search index: docs/recipes/search-index.md
+      - Export: docs/recipes/export.md
+      - Reminder: docs/recipes/reminder.md
+      - Payment: docs/recipes/payment.md
   - Write tasks:
       - Define a task: docs/how-to/tasks.md
       - Retries: docs/how-to/retries.md
@@ -165,6 +172,7 @@ plugins:
       sections:
         Overview: [README.md, docs/getting-started.md, docs/concepts.md, docs/adopt.md, docs/why.md, docs/systems.md]
         Production: [docs/production.md, docs/reliability.md, docs/tested.md, docs/performance.md, docs/runbooks.md, docs/upgrading.md]
+        Recipes: [docs/recipes/*.md]
         How-to guides: [docs/how-to/*.md]
         Reference: [docs/reference/*.md]
   # Alert rules link to a page for each alert if `[alerts] runbooks` names a directory, as it did before 0.1.0.

@@ -1,9 +1,10 @@
 """Fill the code blocks of docs/recipes from the files that CI runs. With --check, fail if one is not current.
 
-The block after a marker gets a whole file, some of its top-level definitions, or some of its tables:
+The block after a marker gets a whole file, some of its definitions, or some of its tables:
 
     <!-- from: examples/recipes/django_site/shop/mail.py -->
     <!-- from: examples/recipes/django_site/shop/mail.py sign_up welcome -->
+    <!-- from: examples/recipes/django_site/tests/test_mail.py MailTests.test_a_rollback_sends_no_mail -->
     <!-- from: examples/recipes/django_site/celeriac.toml limits.mail tasks."shop.mail.welcome" -->
 """
 
@@ -12,6 +13,8 @@ from __future__ import annotations
 import ast
 import re
 import sys
+import textwrap
+from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -25,21 +28,25 @@ TRAILING_COMMENTS = re.compile(r"(?:\n(?:#.*)?)+\Z")
 
 
 def find_definitions(text: str) -> dict[str, str]:
-    """Return the source of a module's functions, classes and variables, by name."""
+    """Return the source of a module's functions, classes and variables by name, and of its methods as CLASS.NAME."""
     lines = text.splitlines()
     definitions = {}
-    for node in ast.parse(text).body:
-        first_line = node.lineno
-        match node:
-            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
-                if node.decorator_list:
-                    first_line = node.decorator_list[0].lineno
-            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
-                pass
-            case _:
-                continue
-        definitions[name] = "\n".join(lines[first_line - 1 : node.end_lineno])
+    for name, node in name_nodes(ast.parse(text).body):
+        first_line = min(part.lineno for part in (node, *getattr(node, "decorator_list", ())))
+        definitions[name] = textwrap.dedent("\n".join(lines[first_line - 1 : node.end_lineno]))
     return definitions
+
+
+def name_nodes(body: list[ast.stmt], prefix: str = "") -> Iterator[tuple[str, ast.stmt]]:
+    for node in body:
+        match node:
+            case ast.ClassDef(name=name):
+                yield prefix + name, node
+                yield from name_nodes(node.body, f"{prefix}{name}.")
+            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
+                yield prefix + name, node
+            case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
+                yield prefix + name, node
 
 
 def find_tables(text: str) -> dict[str, str]:

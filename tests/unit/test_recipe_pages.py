@@ -50,6 +50,11 @@ def test_a_block_gets_definitions_with_their_decorators(tmp_path):
     assert render(tmp_path, "shop.py", MODULE, " LIMIT pay") == MODULE.removeprefix("import celeriac\n\n")
 
 
+def test_a_block_gets_a_method_without_its_class(tmp_path):
+    module = "class Tests:\n    def test_pay(self):\n        pay()\n"
+    assert render(tmp_path, "tests.py", module, " Tests.test_pay") == "def test_pay(self):\n    pay()\n"
+
+
 def test_a_block_gets_tables_without_the_comment_of_the_next(tmp_path):
     block = render(tmp_path, "plan.toml", PLAN, ' limits.mail tasks."shop.pay"')
     assert block == '[limits.mail]\nrate = "5/s"\n\n[tasks."shop.pay"]\nunique = {}  # one at a time\n'
