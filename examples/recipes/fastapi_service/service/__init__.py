@@ -1,0 +1,1 @@
+"""A FastAPI service with one module for each recipe."""
