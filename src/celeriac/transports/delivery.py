@@ -1,11 +1,7 @@
 """Fetching messages in batches and delivering them to consumers one by one.
 
 A channel that has a `Demand` fetches exactly that. For any other, the batch size follows `read_ahead_size`, and
-messages that wait over 100 ms behind a slow task are requeued.
-
-Short tasks that arrive one at a time would each cost a fetch, a result write and a wake-up. A consumer thus lingers
-until 4 ms after its last fetch, for as long as that yields larger batches. All processes on a host try lingering at
-the same moments, because one that does not linger takes every message.
+messages that wait over 100 ms behind a slow task are requeued. `Linger` decides whether a fetch waits for more.
 """
 
 from __future__ import annotations
@@ -23,19 +19,13 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.system.clock import Clock
 from celeriac.transports.admin import REPLY_SUFFIX
-from celeriac.transports.pacing import BATCH_MAX, read_ahead_size
+from celeriac.transports.pacing import BATCH_MAX, Linger, read_ahead_size
 from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, AcksBlockedByResults
 
 _STALLED_BATCH_S = 0.100
 #: How long one iteration may deliver before it yields to the loop's other work.
 _DELIVERY_SLICE_S = 0.020
-#: How long after a fetch the next one is delayed while lingering.
-_LINGER_S = 0.004
-#: How many fetches linger after that has paid off.
-_LINGERING_FETCHES = 8
-#: Otherwise, lingering is tried during the first part of each period of the monotonic clock.
-_TRIAL_PERIOD_S, _TRIAL_S = 0.25, 0.005
 #: The polling interval in the absence of notifications.
 POLL_INTERVAL_S = 1.0
 
@@ -55,8 +45,7 @@ class MessageDeliverer(ABC, Generic[Item]):
         self._fetched_at = 0.0
         self._is_batch_measured = True
         self._polled_at, self._idle_poll_s = 0.0, POLL_INTERVAL_S
-        #: The number of fetches that will still linger.
-        self._lingers_left = 0
+        self._lingering = Linger()
         self._should_fetch = True
         #: Set by a driver whose last fetch has emptied the queues, and which will be notified of the next message.
         self._is_caught_up = False
@@ -239,8 +228,7 @@ class MessageDeliverer(ABC, Generic[Item]):
                 emit("broker", "broker.trouble", error=error.message)
             return False
         self._is_failing = False
-        if has_lingered:
-            self._lingers_left = _LINGERING_FETCHES if len(messages) > 1 else max(self._lingers_left - 1, 0)
+        self._lingering.record_batch(len(messages), time.monotonic(), has_lingered=has_lingered)
         self._prefetched.extend(messages)
         if messages:
             if not self._is_caught_up:
@@ -260,8 +248,7 @@ class MessageDeliverer(ABC, Generic[Item]):
 
     def _linger_until(self, now: float) -> float:
         """Return the monotonic time until which the consumer delays its next fetch."""
-        is_lingering = self._lingers_left > 0 or now % _TRIAL_PERIOD_S < _TRIAL_S
-        return self._fetched_at + _LINGER_S if is_lingering else now
+        return self._lingering.next_batch_at(now)
 
     def _next_fetch_size(self) -> int:
         """Return the number of messages to fetch, which is 0 if the prefetch limit is reached."""

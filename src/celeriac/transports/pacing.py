@@ -1,7 +1,11 @@
-"""Decides how many messages a worker reads ahead, on every broker.
+"""Decides how many messages a worker reads ahead, and when it waits for more, on every broker.
 
 A request for each message limits the rate of short tasks. While tasks are short and frequent, a worker therefore holds
 about 50 ms of work. Giving messages back has a cost too, so after each stall it takes more short tasks to start again.
+
+Short tasks that arrive one at a time would each cost a fetch, a result write and a wake-up. A consumer thus lingers
+until 4 ms after its last batch, for as long as that yields larger batches. All processes on a host try lingering at
+the same moments, because one that does not linger takes every message.
 """
 
 from __future__ import annotations
@@ -16,12 +20,44 @@ _MIN_RATE = 16
 #: The number of tasks from which a count is computed.
 _MIN_SAMPLE, _MAX_SAMPLE = 16, 4096
 _IDLE_S = 1.0
+#: How long after a batch the next one is delayed while lingering.
+_LINGER_S = 0.004
+#: How many batches linger after that has paid off.
+_LINGERING_BATCHES = 8
+#: Otherwise, lingering is tried during the first part of each period of the monotonic clock.
+_TRIAL_PERIOD_S, _TRIAL_S = 0.25, 0.005
 
 
 def read_ahead_size(current: int, task_s: float) -> int:
     """Return how many messages to hold for tasks that take `task_s` each. A small rise keeps the `current` number."""
     fitting = BATCH_MAX if task_s <= 0 else min(int(_WORK_S / task_s), BATCH_MAX)
     return current if current <= fitting < min(2 * current, BATCH_MAX) else fitting
+
+
+class Linger:
+    """Decides how long a consumer lets messages collect. All times are monotonic."""
+
+    def __init__(self) -> None:
+        self._batches_left = 0
+        self._received_at = 0.0
+
+    def next_batch_at(self, now: float) -> float:
+        """Return when the consumer should take its next batch. It lingers if that is later than `now`."""
+        is_trial = now % _TRIAL_PERIOD_S < _TRIAL_S
+        if self._batches_left or is_trial:
+            return self._received_at + _LINGER_S
+        return now
+
+    def record_batch(self, size: int, now: float, *, has_lingered: bool) -> None:
+        """Record how many messages the consumer has taken, which may be none."""
+        if size:
+            self._received_at = now
+        if not has_lingered:
+            return
+        if size > 1:
+            self._batches_left = _LINGERING_BATCHES
+        elif self._batches_left:
+            self._batches_left -= 1
 
 
 class ReadAheadSize:

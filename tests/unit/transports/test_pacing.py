@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.transports.pacing import ReadAheadSize
+from celeriac.transports.pacing import Linger, ReadAheadSize
 
 
 class Pool:
@@ -52,3 +52,36 @@ def test_mixed_workload_soon_stops_giving_messages_back():
         pool.run(1, 10)
     assert stalls == 1
     assert pool.run(1000, 0.001) > 0
+
+
+#: A moment at which lingering is tried, and one at which it is not.
+TRIAL, LATER = 100.001, 100.1
+
+
+def lingers(linger: Linger, now: float) -> bool:
+    return linger.next_batch_at(now) > now
+
+
+def test_lingering_is_tried_only_briefly_and_only_just_after_a_batch():
+    linger = Linger()
+    assert not lingers(linger, TRIAL)
+    linger.record_batch(1, TRIAL, has_lingered=False)
+    assert linger.next_batch_at(TRIAL + 0.001) == pytest.approx(TRIAL + 0.004)
+    linger.record_batch(50, LATER, has_lingered=False)
+    assert not lingers(linger, LATER)
+
+
+def test_lingering_continues_until_eight_batches_in_a_row_have_gained_nothing():
+    linger = Linger()
+    linger.record_batch(2, LATER, has_lingered=True)
+    for _ in range(8):
+        assert lingers(linger, LATER)
+        linger.record_batch(1, LATER, has_lingered=True)
+    assert not lingers(linger, LATER)
+
+
+def test_empty_batch_does_not_extend_the_wait():
+    linger = Linger()
+    linger.record_batch(2, LATER, has_lingered=True)
+    linger.record_batch(0, LATER + 0.004, has_lingered=True)
+    assert not lingers(linger, LATER + 0.005)

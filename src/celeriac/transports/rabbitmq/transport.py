@@ -33,6 +33,7 @@ from celeriac.system import silence
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
+from celeriac.transports.pacing import Linger
 from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
@@ -177,6 +178,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         #: The connection's count of received frames, and when it last changed.
         self._last_input = (-1, 0.0)
         self._probed_at = 0.0
+        self._lingering = Linger()
 
     @property
     def mismatched_queue_errors(self) -> dict[str, str]:
@@ -429,7 +431,9 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     def _deliver_messages_and_restart_consumers(self) -> int:
         self._delivering_thread, count = threading.get_ident(), 0
         try:
+            has_lingered = self._linger()
             count = self._read_and_deliver_available_messages()
+            self._lingering.record_batch(count, time.monotonic(), has_lingered=has_lingered)
             if (
                 any(channel.needs_maintenance for channel in self.channels)
                 and self._restart_or_update_channel_consumers()
@@ -444,6 +448,19 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             self._delivering_thread = 0
             self._send_due_acks()
         return count
+
+    def _linger(self) -> bool:
+        """Let short tasks collect in the socket, so that a slot takes several at once. Return whether it waited."""
+        # Without reading ahead, RabbitMQ sends too few messages to make a batch.
+        demands = (channel.demand for channel in self.channels if channel.read_ahead_count)
+        if not any(demand is not None and demand.prefers_batches for demand in demands):
+            return False
+        now = time.monotonic()
+        wait_s = self._lingering.next_batch_at(now) - now
+        if wait_s <= 0:
+            return False
+        time.sleep(wait_s)
+        return True
 
     def _read_and_deliver_available_messages(self) -> int:
         count, deadline = 0, time.monotonic() + _DELIVERY_SLICE_S
