@@ -28,6 +28,7 @@ from celeriac.errors import (
     PlanError,
     ScaffoldError,
 )
+from celeriac.system.collector import reduce_collections
 from celeriac.system.posix import require_posix
 
 #: The sections of `celeriac --help`, with a one-line summary of each command.
@@ -106,12 +107,20 @@ _MODULES = {
     "project": ("init", "new", "adopt", "tutorial"),
 }
 _MODULE_OF = {name: module for module, names in _MODULES.items() for name in names}
+#: The commands that read, print and exit, so that most of their time goes to imports.
+_BRIEF_COMMANDS = {*COMMAND_GROUPS["Inspect"], "check", "plan", "limits", "breakers"}
 
 EXIT_FAILED, EXIT_USAGE, EXIT_ALREADY_RUNNING, EXIT_INTERRUPTED = 1, 2, 3, 130
 
 
 class LazyCommandGroup(click.Group):
-    """A group that imports a command's module only when that command is called."""
+    """A group that imports a command's module only when that command is called.
+
+    Attributes:
+        is_program: Whether the process exists only to run the command, which may then adjust the interpreter.
+    """
+
+    is_program = False
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -135,6 +144,8 @@ class LazyCommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        if self.is_program and args[0] in _BRIEF_COMMANDS:
+            reduce_collections()
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
@@ -211,4 +222,5 @@ def main() -> NoReturn:
         from celeriac.supervise.parent_link import start_supervisor_death_watcher
 
         start_supervisor_death_watcher()
+    LazyCommandGroup.is_program = True
     sys.exit(run())

@@ -28,12 +28,12 @@ from sqlalchemy import (
     select,
     text,
 )
-from sqlalchemy.dialects import postgresql, sqlite
 
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunOutcome, RunRecord, compute_run_outcome
 from celeriac.records.schema import runs
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
+from celeriac.stores.sql import insert_function_for_dialect
 
 
 class StatsPeriod(NamedTuple):
@@ -178,7 +178,7 @@ class StatsStore(RecordsDatabase):
         ]
         with self._transaction_with_merge_lock() as connection:
             _metadata.create_all(connection)
-            insert = _dialect_specific_insert(connection, queue_depths)
+            insert = insert_function_for_dialect(connection.dialect)(queue_depths)
             is_higher = insert.excluded.depth > queue_depths.c.depth
             upsert = insert.on_conflict_do_update(
                 index_elements=list(queue_depths.primary_key),
@@ -304,7 +304,3 @@ def outcome_at(record: RunRecord, position: int) -> RunOutcome:
         if position == len(run.history)
         else compute_run_outcome(replace(run, history=run.history[:position]))
     )
-
-
-def _dialect_specific_insert(connection: Connection, table: Table) -> Any:
-    return (sqlite if connection.dialect.name == "sqlite" else postgresql).insert(table)
