@@ -14,7 +14,7 @@ from celeriac.compat import renamed as _renamed
 from celeriac_probe.own_servers import use_own_servers as _use_own_servers
 
 if TYPE_CHECKING:
-    from celeriac.app import add_hooks, adopt, breaker, create_app
+    from celeriac.app import add_hooks, adopt, breaker, create_app, preload
     from celeriac.app.decorator import TypedTask, task
     from celeriac.app.streams import aread_stream, read_stream
     from celeriac.control.operator import Operator
@@ -120,6 +120,7 @@ __all__ = [
     "outbox",
     "outbox_table",
     "pause_limit",
+    "preload",
     "raise_if_cancelled",
     "read_plan",
     "read_stream",
@@ -214,7 +215,7 @@ _EXPORT_MODULES = {
     **dict.fromkeys(("tell", "wait_for"), "celeriac.flow.waits.waiting"),
     **dict.fromkeys(("TypedTask", "task"), "celeriac.app.decorator"),
     **dict.fromkeys(("outbox", "outbox_table"), "celeriac.publish.outbox"),
-    **dict.fromkeys(("add_hooks", "adopt", "breaker", "create_app"), "celeriac.app"),
+    **dict.fromkeys(("add_hooks", "adopt", "breaker", "create_app", "preload"), "celeriac.app"),
 }
 
 # This precedes both the plan and the application, which may read the same variables.

@@ -13,10 +13,11 @@ if TYPE_CHECKING:
     from celeriac.app.setup.adoption import adopt
     from celeriac.app.setup.factory import create_app
     from celeriac.app.setup.loading import load_app
+    from celeriac.app.setup.preloading import preload
     from celeriac.flow.throttling.breaker_context import breaker
     from celeriac.runtime import add_hooks
 
-__all__ = ["add_hooks", "adopt", "breaker", "create_app", "load_app"]
+__all__ = ["add_hooks", "adopt", "breaker", "create_app", "load_app", "preload"]
 
 __getattr__ = lazy_exports(
     __name__,
@@ -24,5 +25,6 @@ __getattr__ = lazy_exports(
     "celeriac.runtime",
     ".setup.factory",
     ".setup.loading",
+    ".setup.preloading",
     "celeriac.flow.throttling.breaker_context",
 )
