@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -58,6 +59,12 @@ _MIN_PUBLISHED_ROUNDS = 5
     type=click.IntRange(0),
     help="Milliseconds to add to each round trip.",
 )
+@click.option(
+    "--beside",
+    type=click.Path(resolve_path=True, path_type=Path),
+    metavar="SRC",
+    help="Also run the default workloads on the release in this `src` directory.",
+)
 @click.option("--loaded", is_flag=True, help="Measure even if the machine is busy.")
 def main(
     *,
@@ -69,14 +76,19 @@ def main(
     workloads: tuple[str, ...],
     stored: bool,
     latency_ms: int,
+    beside: Path | None,
     loaded: bool,
 ) -> None:
     """Measure Celeriac and its peers. A complete run writes its measurements to build/results/."""
-    is_complete = stored and not (quick or only or workloads or latency_ms)
+    is_complete = stored and not (quick or only or workloads or latency_ms or beside)
     if publishes and not is_complete:
         raise click.UsageError(
-            "--publish needs a complete run: omit --quick, --only, --workload, --ignored and --rabbitmq-latency"
+            "--publish needs a complete run: omit --quick, --only, --workload, --ignored, --beside and "
+            "--rabbitmq-latency"
         )
+    # Python would ignore the directory, and import this release.
+    if beside is not None and not (beside / "celeriac").is_dir():
+        raise click.UsageError(f"{beside} does not contain the package celeriac")
     if publishes and rounds < _MIN_PUBLISHED_ROUNDS:
         raise click.UsageError(f"--publish needs --rounds {_MIN_PUBLISHED_ROUNDS} or more")
     scale = QUICK_SCALE if quick else 1.0
@@ -86,7 +98,9 @@ def main(
     distant_servers = SharedServers()
     selected = {
         "ordinary": _select_ordinary(only, scale) if stored and not workloads else {},
-        "defaults": _select_defaults(servers, only, workloads or tuple(WORKLOADS), scale) if stored else {},
+        "defaults": _select_defaults(servers, only, workloads or tuple(WORKLOADS), scale, beside)
+        if stored
+        else {},
         "latency": _select_latency(distant_servers, only, scale) if stored and not workloads else {},
         "tuned": {} if workloads else _select_tuned(only, scale, stored=stored),
     }
@@ -105,6 +119,7 @@ def main(
             measured = measure_rounds(measurers, rounds)
         if kind == "defaults":
             click.echo(f"\n{tables.cpu_table(measured)}")
+            click.echo(f"\n{tables.cpu_ratio_table(measured)}")
         click.echo(f"\n{tables.BY_KIND[kind](measured)}\n")
         if is_complete:
             environment = report.describe_machine(load)
@@ -116,12 +131,21 @@ def main(
 
 
 def _select_defaults(
-    servers: SharedServers, only: tuple[str, ...], workloads: tuple[str, ...], scale: float
+    servers: SharedServers,
+    only: tuple[str, ...],
+    workloads: tuple[str, ...],
+    scale: float,
+    beside: Path | None,
 ) -> Measurers:
+    systems = []
+    for system in defaults.SYSTEMS:
+        if _is_selected(system, only):
+            systems.append(system)
+            if beside is not None and system.plan:
+                systems.append(defaults.with_other_release(system, beside))
     return {
         system.name: partial(defaults.measure_supported_workloads, system, servers, workloads, scale)
-        for system in defaults.SYSTEMS
-        if _is_selected(system, only)
+        for system in systems
     }
 
 

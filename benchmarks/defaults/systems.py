@@ -51,6 +51,7 @@ class DefaultConfigSystem:
         server: The broker's server, if that is not Redis.
         variables: Additional environment variables.
         packages: A directory beside the environment, whose packages replace the environment's.
+        source: The `src` directory of another release of Celeriac, which replaces this checkout's.
         share: The share of each workload's units that the system runs. A slow system runs fewer, so that all
             measurements take a similar time.
         can_lose_tasks: Whether killing a worker can lose tasks with this configuration.
@@ -66,6 +67,7 @@ class DefaultConfigSystem:
     server: ServerKind | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
     packages: str = ""
+    source: Path | None = None
     share: float = 1.0
     can_lose_tasks: bool = False
     is_in_readme: bool = False
@@ -141,8 +143,17 @@ SYSTEMS = (
 )
 
 
+_OTHER_RELEASE = ", other release"
+
+
+def with_other_release(system: DefaultConfigSystem, source: Path) -> DefaultConfigSystem:
+    """Return the same configuration of Celeriac, for the release in the directory `source`."""
+    return replace(system, name=system.name + _OTHER_RELEASE, source=source)
+
+
 def baseline_of(name: str) -> str:
     """Return the name of the system whose rates this system's rates are divided by."""
+    name = name.removesuffix(_OTHER_RELEASE)
     on_rabbitmq = any(system.name == name and system.server == "rabbitmq" for system in SYSTEMS)
     return (STOCK_ON_RABBITMQ if on_rabbitmq else STOCK).name
 
@@ -191,6 +202,8 @@ def prepared_system(system: DefaultConfigSystem, servers: SharedServers, **varia
             if not packages.is_dir():
                 raise RuntimeError(f"{packages} is missing. `make bench` installs it.")
             environ["PYTHONPATH"] += os.pathsep + str(packages)
+        if system.source:
+            environ["PYTHONPATH"] = f"{system.source}{os.pathsep}{environ['PYTHONPATH']}"
         yield Setup(directory, environ, server_pids)
 
 

@@ -22,6 +22,7 @@ class Workload:
         expected_result: Returns the correct result from the sender's argument.
         is_sequential: Whether the client waits for each result before it sends the next unit.
         is_backlog: Whether the workers are suspended during the sends, and timing starts when they resume.
+        processes: The number of processes that share the sends.
     """
 
     heading: str
@@ -32,6 +33,7 @@ class Workload:
     expected_result: Callable[[Any], object]
     is_sequential: bool = False
     is_backlog: bool = False
+    processes: int = 1
 
 
 WORKLOADS = {
@@ -56,5 +58,6 @@ WORKLOADS = {
 ALL_WORKLOADS = {
     **WORKLOADS,
     "backlog": replace(WORKLOADS["delay"], heading="Backlog", units=10_000, is_backlog=True),
+    "senders": replace(WORKLOADS["delay"], heading="Four senders", units=8000, processes=4),
     "chain-get": replace(WORKLOADS["chain"], heading="One chain at a time", is_sequential=True),
 }

@@ -34,6 +34,7 @@ _ORDINARY_COLUMNS = {
     "idle_requests": ("Idle requests per minute", "{:,.0f}"),
     "connections": ("Idle connections", "{:.0f}"),
 }
+_CPU_PARTS = ("sender_us", "worker_us", "server_us")
 _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose_tasks} | {
     system.name for system in tuned.SYSTEMS if system.loses
 }
@@ -119,11 +120,36 @@ def cpu_table(rounds: Rounds) -> str:
         cells = []
         for workload in workloads:
             samples = [measurement[workload] for measurement in measurements if workload in measurement]
-            parts = ("sender_us", "worker_us", "server_us") if samples else ()
+            parts = _CPU_PARTS if samples else ()
             cells.append(" + ".join(f"{statistics.median(s[part] for s in samples):,.0f}" for part in parts))
         rows.append([name, *cells])
     headings = (ALL_WORKLOADS[workload].heading for workload in workloads)
     return _markdown_table(["CPU µs: sender + workers + servers", *headings], rows)
+
+
+def cpu_ratio_table(rounds: Rounds) -> str:
+    """Return the median and range of each round's total CPU time, as a ratio to the baseline's."""
+    workloads = _measured_workloads(rounds)
+    rows = []
+    for name in rounds:
+        pairs = list(zip(rounds[name], rounds.get(defaults.baseline_of(name), ()), strict=False))
+        cells = []
+        for workload in workloads:
+            ratios = [
+                _total_cpu_us(own[workload]) / _total_cpu_us(other[workload])
+                for own, other in pairs
+                if workload in own and workload in other
+            ]
+            cells.append(
+                f"{statistics.median(ratios):.2f}× ({min(ratios):.2f}–{max(ratios):.2f})" if ratios else ""
+            )
+        rows.append([name, *cells])
+    headings = (ALL_WORKLOADS[workload].heading for workload in workloads)
+    return _markdown_table(["CPU time against stock Celery", *headings], rows)
+
+
+def _total_cpu_us(figures: dict[str, float]) -> float:
+    return sum(figures[part] for part in _CPU_PARTS)
 
 
 def ordinary_table(rounds: Rounds) -> str:
