@@ -6,11 +6,12 @@ would have no limit, no retry and no dead letter. It is still better than none, 
 cannot be sent, or if no worker is known to consume its queue.
 
 Celery's function calls run one after another. To keep that order, each errback that is sent in place of one waits for
-the end of the previous one.
+the end of the previous one. The wait is limited, because that one may be paused or retried for days.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from copy import copy
 from typing import Any, cast
@@ -43,6 +44,8 @@ CallErrbacks = Callable[[Any, BaseException, Any], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
 _EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 _UNPLACED_DELAY_S = 1.0
+#: How long an errback waits for each one that precedes it.
+_TURN_S = 60.0
 _FIX_MUTABLE = "link it with .si(), or give it only the task id as a parameter"
 
 
@@ -84,20 +87,20 @@ def _split_at_first_send(app: Celery, errbacks: list[Signature]) -> tuple[list[S
 def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list[Signature]:
     """Send the errbacks that have a policy or must follow one of those. Return the others."""
     unsent = []
-    previous: AsyncResult | None = None
+    sequence: list[AsyncResult] = []
     for errback in errbacks:
         is_in_sequence = _is_function_call(app, errback)
-        awaited = previous if is_in_sequence else None
+        earlier = sequence if is_in_sequence else []
         result = None
         if not errback.immutable:
             _warn_if_called_as_function(app, errback, _FIX_MUTABLE)
-        elif awaited is not None or _task_with_policy(app, errback) is not None:
-            result = _try_to_send(app, errback, request, awaited)
+        elif earlier or _task_with_policy(app, errback) is not None:
+            result = _try_to_send(app, errback, request, earlier)
         if result is None:
             unsent.append(errback)
         elif is_in_sequence and not isinstance(result, EagerResult):
             # A duplicate that was dropped has an eager result, and no end to wait for.
-            previous = result
+            sequence.append(result)
     return unsent
 
 
@@ -116,9 +119,10 @@ def _bypass_stopped_key(app: Celery, errbacks: list[Signature], request: Any, er
     if key is None:
         key = key_from_task_arguments(failed, request.args, request.kwargs)
     stopped = flow.rules.concurrency_limits_for(policy_of(failed), failed.name, key)[0]
-    for signature in all_tasks_of_canvases(errbacks):
-        if stopped in _limits_of(flow, app.signature(signature), request.id):
-            signature["options"]["key"] = f"errback of {request.id}"
+    for number, errback in enumerate(errbacks, 1):
+        for signature in all_tasks_of_canvases(errback):
+            if stopped in _limits_of(flow, app.signature(signature), request.id):
+                signature["options"]["key"] = f"errback {number} of {request.id}"
 
 
 def _limits_of(flow: FlowControl, signature: Signature, failed_id: str) -> list[PermitQueueSpec]:
@@ -148,16 +152,17 @@ def _as_accepted_work(errback: Signature) -> Signature:
 
 
 def _try_to_send(
-    app: Celery, errback: Signature, request: Any, previous: AsyncResult | None
+    app: Celery, errback: Signature, request: Any, earlier: list[AsyncResult]
 ) -> AsyncResult | None:
-    """Send an errback as a task, to run after `previous`. Return its result, or None if that has not worked."""
+    """Send an errback as a task, to run after the `earlier` ones. Return its result, or None if that has not worked."""
     options: dict[str, Any] = {"parent_id": request.id, "root_id": request.root_id or request.id}
     if (request.delivery_info or {}).get("is_eager"):
         return cast("AsyncResult", errback.apply(**options))
-    if previous is not None:
+    if earlier:
         message = TaskMessage(headers=dict(errback.options["headers"]))
         message.runs_after_failure = True
-        options |= {"after": previous, "headers": message.headers}
+        message.until = time.time() + len(earlier) * _TURN_S
+        options |= {"after": earlier[-1], "headers": message.headers}
     try:
         if is_called_as_function(errback) and not _has_worker(app, errback):
             _warn_if_called_as_function(app, errback, "route it to a queue that a pool of the plan consumes")

@@ -127,6 +127,21 @@ def test_errbacks_keep_their_order_through_retries_and_failures(make_shop, resul
     assert len(shop.take_dead_letters()) == 2
 
 
+def test_an_errback_that_never_ends_holds_up_the_next_one_only_for_a_while(make_shop, monkeypatch):
+    monkeypatch.setattr("celeriac.tasks.errbacks._TURN_S", 0.05)
+    shop = make_shop(None, Policy(retry=Retry(backoff=timedelta(minutes=9), jitter=False)))
+    links = [shop.b.si("refund", "k", True), shop.a.si("alert")]
+    shop.a.apply_async(("charge", "k", True), link_error=links)
+    assert shop.work(until=lambda: "alert" in shop.ran) == ["charge", "refund", "alert"]
+
+
+def test_an_ordered_errback_does_not_wait_behind_the_dead_letter_of_the_previous_one(make_shop):
+    shop = make_shop(tasks={"[ab]": Policy(key="key", concurrency=1, ordered=True)})
+    links = [shop.b.si("reverse", "acme", True), shop.b.si("alert", "acme")]
+    shop.a.apply_async(("post", "acme", True), link_error=links)
+    assert shop.work(until=lambda: "alert" in shop.ran) == ["post", "reverse", "alert"]
+
+
 def test_a_dependent_waits_for_the_second_call_with_a_reused_id(make_shop):
     shop = make_shop()
     shop.b.apply_async(("warm",), after=shop.a.delay("up"))
