@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 from uuid import UUID
 
 import msgspec
-from celery.exceptions import TaskPredicate
+from celery.exceptions import Retry, TaskPredicate
 
+from celeriac.compat.celery import call_as_task
 from celeriac.errors import NotNow
 from celeriac.flow import FlowControl
 from celeriac.flow.exceptions import deferral_in
@@ -23,11 +24,13 @@ from celeriac.protocols import Args, BoundTask, Kwargs
 from celeriac.runtime import runtime_of
 from celeriac.steps.runs.task_run import TaskRun
 from celeriac.tasks.backoff import retry_if_policy_allows
+from celeriac.tasks.exits import ends_only_task, failure_of_exit
 from celeriac.tasks.map_progress import Progress
 from celeriac.tasks.stages import policy_of
 
-_ITEM_FIELD = "celeriac_is_item"
-_RETRY_MARKER = "celeriac_retries_items"
+#: On the request of an item: the run of its map.
+_MAP_FIELD = "celeriac_map_run"
+_ADAPTED_MARKER = "celeriac_knows_items"
 
 
 def has_item_policy(task: BoundTask) -> bool:
@@ -67,7 +70,7 @@ class Item:
             Retry: If it must be retried. Nothing has been sent.
         """
         task: Any = self._task
-        _let_items_retry(type(task))
+        _adapt_to_items(type(task))
         task.push_request(**self._request_fields())
         try:
             with ExitStack() as held:
@@ -77,7 +80,7 @@ class Item:
                     if not wait_in_slot(refusal):
                         raise
                     self._acquire_limits(held)
-                return task(*self._args, **self._kwargs)
+                return self._call_function()
         except Exception as error:
             if not (isinstance(error, TaskPredicate) or deferral_in(error)):
                 with _as_eager_run(task.request):
@@ -85,6 +88,18 @@ class Item:
             raise
         finally:
             task.pop_request()
+
+    def _call_function(self) -> object:
+        function: Any = self._task
+        try:
+            value = function(*self._args, **self._kwargs)
+        except SystemExit as ending:
+            if not ends_only_task(ending):
+                raise
+            raise failure_of_exit(self._task, ending) from ending
+        if isinstance(value, Retry):  # It comes from `retry(throw=False)`.
+            raise value
+        return value
 
     def _request_fields(self) -> dict[str, Any]:
         map_request: Any = self._run.request
@@ -99,7 +114,7 @@ class Item:
             "root_id": map_request.root_id,
             "hostname": map_request.hostname,
             "delivery_info": {},
-            _ITEM_FIELD: True,
+            _MAP_FIELD: self._run,
         }
 
     def _acquire_limits(self, held: ExitStack) -> None:
@@ -150,18 +165,28 @@ def _as_eager_run(request: Any) -> Iterator[None]:
         request.update(was)
 
 
-def _let_items_retry(task_class: type[Any]) -> None:
-    """Let `self.retry()` and `autoretry_for` retry an item, as the policy does."""
+def _adapt_to_items(task_class: type[Any]) -> None:
+    """Let `self.retry()` and `autoretry_for` retry an item, and `self.update_state()` report the state of its map."""
     retry: Callable[..., object] = task_class.retry
-    if hasattr(retry, _RETRY_MARKER):
+    update_state: Callable[..., object] = task_class.update_state
+    if hasattr(retry, _ADAPTED_MARKER):
         return
 
     @wraps(retry)
     def retry_item(self: BoundTask, *args: object, **options: object) -> object:
-        if _ITEM_FIELD not in vars(self.request):
+        if _MAP_FIELD not in vars(self.request):
             return retry(self, *args, **options)
         with _as_eager_run(self.request):
             return retry(self, *args, **options)
 
-    setattr(retry_item, _RETRY_MARKER, True)
+    @wraps(update_state)
+    def update_state_of_map(self: BoundTask, *args: object, **options: object) -> object:
+        run = vars(self.request).get(_MAP_FIELD)
+        if run is None:
+            return update_state(self, *args, **options)
+        # An item's coroutine may be running in a thread that does not have the map's request.
+        return call_as_task(run.task, run.request, partial(run.task.update_state, *args, **options))
+
+    setattr(retry_item, _ADAPTED_MARKER, True)
     task_class.retry = retry_item
+    task_class.update_state = update_state_of_map

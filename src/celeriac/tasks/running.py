@@ -22,9 +22,8 @@ from typing import Any
 
 import msgspec
 from celery import states
-from celery.exceptions import Ignore, Reject, TaskPredicate, WorkerShutdown, WorkerTerminate
+from celery.exceptions import Ignore, Reject, TaskPredicate
 
-from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.compat.celery import BODY_FIELD, EncodedBody
 from celeriac.errors import AppError, NotNow, PayloadsUnavailable, Unmet
 from celeriac.events import emit
@@ -37,7 +36,6 @@ from celeriac.flow.exceptions import (
     TaskContinued,
     TaskDeferred,
     deferral_in,
-    exit_error,
 )
 from celeriac.flow.identity import deduplication_key, key_from_task_arguments, policy_has_flow_control
 from celeriac.flow.throttling.costs import costs_of_call
@@ -70,6 +68,7 @@ from celeriac.tasks.batched import resolve_batch_task_arguments, unpickle_batch
 from celeriac.tasks.coroutines import complete_task_coroutine, is_event_loop_running, let_autoretry_see_errors
 from celeriac.tasks.deferring import defer
 from celeriac.tasks.eager import apply_with_retries
+from celeriac.tasks.exits import ends_only_task, failure_of_exit
 from celeriac.tasks.forwarding import remember_serializer
 from celeriac.tasks.large_calls import is_unloaded, load_error
 from celeriac.tasks.outcomes import ProcessDied, is_dead_letter
@@ -343,7 +342,7 @@ def _run_stages_and_function(run: RunContext, function: Callable[..., object]) -
     except SystemExit as ending:
         if not _is_own_exit(run, ending):
             raise
-        raise exit_error(_explain_exit(run.task, ending), ending.code) from ending
+        raise failure_of_exit(run.task, ending) from ending
     finally:
         is_interrupted = is_tracked and RUNNING.end(delivery)
         if run.steps is not None:
@@ -399,18 +398,7 @@ def _report_to_caller(run: RunContext, returned: object, planned: list[str]) -> 
 
 
 def _is_own_exit(run: RunContext, ending: SystemExit) -> bool:
-    """Return whether an exit ends only the task. A terminated pool process or a task's own fork must really exit."""
-    is_fork = SLOT.is_pool_process and not SLOT.is_own_process
-    if is_fork or has_received_termination_signal():
-        return False
-    return run.is_in_worker and not isinstance(ending, WorkerShutdown | WorkerTerminate)
-
-
-def _explain_exit(task: BoundTask, ending: SystemExit) -> str:
-    return (
-        f"{task.name} called sys.exit({ending.code!r}), so it has no result. "
-        "If it runs a command that exits, catch SystemExit, or pass standalone_mode=False to click."
-    )
+    return run.is_in_worker and ends_only_task(ending)
 
 
 def _discard_outcome() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -120,6 +121,21 @@ def test_an_item_can_retry_itself_with_other_arguments(shop):
     result = send(shop, book.map("ab"))
     assert finish(shop, result) == 3
     assert result.get() == [["a", "lower"], ["b", "upper"]]
+
+
+@pytest.mark.parametrize("way", ["returns its retry", "exits with an error"])
+def test_an_item_is_retried_without_raising_an_exception_of_its_own(shop, way):
+    @shop.task(policy=HOURLY, bind=True)
+    def book(self, seat):
+        if self.request.retries:
+            return seat
+        if way == "exits with an error":
+            sys.exit(1)
+        return self.retry(throw=False, countdown=600)
+
+    result = send(shop, book.map("ab"))
+    assert finish(shop, result) == 2
+    assert result.get() == ["a", "b"]
 
 
 def test_a_failed_item_is_signalled_once_and_named_in_the_dead_letter(shop):
@@ -248,10 +264,12 @@ def test_a_map_that_has_started_does_not_expire(shop):
     assert shop.fetch().headers["expires"] is None
 
 
-def test_an_item_reports_progress_through_its_map(shop):
-    @shop.task(policy=HOURLY)
-    def book(seat):
-        shop.app.current_worker_task.update_state(state="BOOKING", meta={"seat": seat})
+@pytest.mark.parametrize("through_self", [False, True])
+def test_an_item_reports_progress_through_its_map(shop, through_self):
+    @shop.task(policy=HOURLY, bind=True)
+    def book(self, seat):
+        reporter = self if through_self else shop.app.current_worker_task
+        reporter.update_state(state="BOOKING", meta={"seat": seat})
         shop.note((result.state, result.info))
 
     result = send(shop, book.map("a"))
