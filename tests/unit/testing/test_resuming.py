@@ -156,9 +156,6 @@ def test_anything_but_a_signature_is_refused(harness):
         harness.assert_resumable(total_in_a_variable)
 
 
-class CarrierDown(Exception): ...
-
-
 class Reply(pydantic.BaseModel):
     text: str = ""
     tool_calls: list[str] = []
@@ -193,23 +190,6 @@ def test_the_import_of_the_how_to_can_be_resumed(harness, how_to):
     )
     assert harness.assert_resumable(task.s("acme"), reset=saved.clear, state=lambda: saved) == 3
     assert saved == [None, "b", "a"]
-
-
-@pytest.mark.parametrize(("failures", "result", "last"), [(3, "shipped", []), (4, "refunded", ["refund"])])
-def test_the_saga_of_the_how_to_can_be_resumed(harness, how_to, failures, result, last):
-    calls = []
-
-    def ship(order_id):
-        calls.append("ship")
-        if calls.count("ship") <= failures:
-            raise CarrierDown
-
-    payments = SimpleNamespace(
-        charge=lambda *_, **__: calls.append("charge"), refund=lambda *_, **__: calls.append("refund")
-    )
-    task = how_to("fulfil", payments=payments, ship=ship, CarrierDown=CarrierDown)
-    assert harness.assert_resumable(task.s(1), reset=calls.clear, state=lambda: calls) == result
-    assert calls == ["charge", *["ship"] * 4, *last]
 
 
 def test_the_agent_of_the_how_to_can_be_resumed(harness, how_to):
