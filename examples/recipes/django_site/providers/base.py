@@ -56,3 +56,7 @@ class Provider:
         for request in self.requests(action):
             first.setdefault(request["idempotency_key"], request)
         return list(first.values())
+
+    def forget(self):
+        """Discard the accepted requests."""
+        self._path("jsonl").unlink(missing_ok=True)

@@ -82,3 +82,14 @@ class ExportTests(RecipeTest):
         self.client.force_login(User.objects.create(username="bob"))
         with self.assertLogs("django.request"):
             assert self.client.post("/export/cancel").status_code == 404
+
+    def test_cancelling_during_an_outage_cleans_up_afterwards(self):
+        self.client.post("/export/start")
+        with after_first_part(mock.Mock(side_effect=ConnectionError)):
+            self.celeriac.run(limit=1)
+        with storage.outage():
+            self.client.post("/export/cancel")
+            self.client.post("/export/start")
+            self.celeriac.advance("5s")
+        self.celeriac.drain()
+        self.assert_only_the_finished_file_is_left()

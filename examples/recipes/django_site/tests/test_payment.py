@@ -59,3 +59,21 @@ class PaymentTests(RecipeTest):
         self.celeriac.drain()
         assert result.state == "REVOKED"
         assert actions() == ["charge", "refund"]
+
+
+class ResumingTests(RecipeTest):
+    celeriac_mode = "inline"
+
+    def test_an_interruption_at_any_step_changes_nothing(self):
+        order = Order.objects.create(user=User.objects.create(username="ada"), cents=2500)
+
+        def reset():
+            order.save()
+            payments.forget()
+            carrier.forget()
+
+        assert self.celeriac.assert_resumable(fulfil.s(order.pk), reset=reset, state=actions) == "shipped"
+        with carrier.outage():
+            assert (
+                self.celeriac.assert_resumable(fulfil.s(order.pk), reset=reset, state=actions) == "refunded"
+            )

@@ -88,3 +88,10 @@ class ReminderTests(RecipeTest):
         self.celeriac.run()
         assert texts() == []
         assert self.operator.schedules() == []
+
+    def test_a_reminder_that_beat_has_missed_is_sent_late(self):
+        book(march(9, 9))
+        self.celeriac.run()
+        with time_machine.travel(march(8, 21), tick=False):
+            self.celeriac.run()
+        assert texts() == ["See you on Saturday at 09:00"]

@@ -5,6 +5,7 @@ from providers import index
 from shop.models import Product
 from shop.search_index import reindex
 
+import celeriac
 from tests.base import RecipeTest
 
 
@@ -62,3 +63,9 @@ class SearchIndexTests(RecipeTest):
         assert self.celeriac.letters.replay(reindex) == 1
         self.celeriac.drain()
         assert index.documents() == {1: "Green lamp"}
+
+    def test_one_batch_waits_for_another(self):
+        celeriac.send_many(reindex.s(pk) for pk in range(1000))
+        assert len(self.operator.pending(states=["ready"]).tasks) == 1
+        self.celeriac.run()
+        assert [len(request["delete"]) for request in index.requests()] == [500, 500]
