@@ -196,7 +196,9 @@ class MaintainedBeatTables(DjangoBeatTables):
             emit("schedule", "schedule.tables_unavailable", error=str(error).strip())
 
     def _write_pending_changes(self) -> None:
-        self._db.close_old_connections()
+        # A test's beat runs inside the test's transaction, whose connection Django would take for a broken one.
+        if not any(each.in_atomic_block for each in self._db.connections.all(initialized_only=True)):
+            self._db.close_old_connections()
         for name, entry in list(self._uncopied.items()):
             self._copy_entry(name, entry)
             del self._uncopied[name]

@@ -1,9 +1,8 @@
-"""Runs the messages that an app's broker has ready, for tests that set up their own stores and clock."""
+"""Runs ready messages on any broker, for Celeriac's own tests. A project's tests use `simulation` instead."""
 
 from __future__ import annotations
 
 import threading
-from collections import deque
 from typing import Any
 
 from celery import Celery
@@ -19,11 +18,10 @@ from celeriac.security import message_guard_of
 from celeriac.worker.request import extend_custom_request_classes
 
 _HOSTNAME = "inline@tests"
-_UID = "celeriac.testing.inline"
 
 
 class InlineWorker:
-    """Runs an app's queued tasks in the calling thread, in the order in which they were sent.
+    """Runs an app's queued tasks in the calling thread, without the consumer's checks.
 
     A task that is sent by another task runs after that task has finished, as it would on a worker.
     """
@@ -33,10 +31,7 @@ class InlineWorker:
         self._pool = TaskPool(limit=1, app=app)
         self._connection = app.connection_for_read()
         self._channel = self._connection.channel()
-        self._queues_of_sent_tasks: deque[str] = deque()
         self._lock = threading.Lock()
-        #: The first error in the worker itself, as opposed to a task.
-        self.worker_error: Exception | None = None
         self._flow = get_flow_control(app)
         extend_custom_request_classes(app)
 
@@ -54,23 +49,8 @@ class InlineWorker:
         """Close the connection."""
         self._connection.release()
 
-    def run_task_after_publish(self, routing_key: str, **_: Any) -> None:
-        """Run the task that has just been sent."""
-        self._queues_of_sent_tasks.append(routing_key)
-        try:
-            self.run_queued_tasks()
-        except Exception as error:
-            # Celery's signals swallow exceptions, so keep this one and raise it at the end of the test.
-            self.worker_error = self.worker_error or error
-            raise
-
     def _next_queued_message(self) -> Any:
-        while self._queues_of_sent_tasks:
-            message = self._fetch_message(self._queues_of_sent_tasks.popleft())
-            if message is not None:
-                return message
-        # Replayed and requeued tasks arrive without a publish signal. Partial batches do not wait here.
-        self._flow.publish_pending_batches_now()
+        self._flow.publish_pending_batches_now()  # Partial batches do not wait here.
         fetched = (self._fetch_message(queue) for queue in list(self._app.amqp.queues))
         return next((message for message in fetched if message is not None), None)
 

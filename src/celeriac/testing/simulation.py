@@ -32,7 +32,6 @@ from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_repeat
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_in_outbox_block
 from celeriac.runtime import attach_runtime, find_runtime, make_dead_letter_callback, runtime_of
-from celeriac.schedule.tables import has_django_beat_tables
 from celeriac.system.posix import IS_POSIX
 from celeriac.tasks.event_loops import outside_event_loop
 from celeriac.testing import memory_broker
@@ -315,7 +314,7 @@ class Simulation:
         self._paused_targets = paused
 
     def _send_schedules(self) -> None:
-        has_tables = has_django_beat_tables()
+        has_tables = self._beat.has_tables
         if not (self._app.conf.beat_schedule or has_tables or self._has_coordination_store()):
             return
         if self._may_have_new_schedules or has_tables:

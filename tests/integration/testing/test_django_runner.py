@@ -18,7 +18,8 @@ from celeriac.errors import SendingError
 from django.contrib.auth.models import User
 from django.core import mail
 from django.db import IntegrityError, transaction
-from django.test import TestCase, TransactionTestCase
+from django.test import SimpleTestCase, TestCase, TransactionTestCase
+from django_celery_beat.models import IntervalSchedule, PeriodicTask
 
 from shop.tasks import sign_up
 
@@ -92,6 +93,19 @@ class Manual(TestCase):
         self.assertEqual(await result.aget(), 1)
 
 
+class Schedules(TestCase):
+    def test_row_of_django_celery_beat(self):
+        hourly = IntervalSchedule.objects.create(every=1, period="hours")
+        PeriodicTask.objects.create(name="export", task=export.name, interval=hourly)
+        self.celeriac.advance("210m")
+        self.celeriac.ran.times(3, export, state="SUCCESS")
+
+
+class WithoutDatabase(SimpleTestCase):
+    def test_advance(self):
+        self.celeriac.advance("1h")
+
+
 class Worker(TestCase):
     celeriac_mode = "worker"
 
@@ -115,7 +129,8 @@ def make_site(project):
     shown = dict(SHOWN_FILE.findall(GUIDE.read_text()))
     settings = (site.folder / "mysite" / "settings.py").read_text() + shown.pop("settings.py")
     site.write(
-        "mysite/settings.py", settings + "INSTALLED_APPS += ['celeriac.integrations.django', 'shop']\n"
+        "mysite/settings.py",
+        settings + "INSTALLED_APPS += ['celeriac.integrations.django', 'django_celery_beat', 'shop']\n",
     )
     for name, content in {**shown, "shop/__init__.py": "", "shop/test_more.py": MORE_TESTS}.items():
         site.write(name, content)
@@ -145,7 +160,7 @@ def test_manage_py_test_uses_temporary_stores(request, project, database, proces
         assert done.returncode == 0, done.stderr
         assert "Ran 13 tests" in done.stderr
     else:
-        assert "Ran 15 tests" in done.stderr, done.stderr
+        assert "Ran 17 tests" in done.stderr, done.stderr
         assert "FAILED (errors=1)\nDestroying test database" in done.stderr, done.stderr
         assert "TEST-001" in done.stderr
     assert list(site.folder.glob(".celeriac/*.db")) == []

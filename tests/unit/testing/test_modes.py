@@ -19,6 +19,7 @@ from celeriac import Operator, create_app
 from celeriac.errors import NotNow, TestingError
 from celeriac.testing import bench, results
 from celeriac.testing.simulation import TasksNeverEnd
+from support.waiting import eventually
 
 HOUR = timedelta(hours=1)
 
@@ -452,3 +453,20 @@ def test_cancelled_task_is_undone_and_can_start_again(start):
     second = work.delay()
     harness.advance("1d")
     assert second.state == "SUCCESS"
+
+
+def test_operator_cancels_while_freezegun_has_stopped_the_monotonic_clock(start):
+    with freezegun.freeze_time("2030-01-01"):
+        harness, work = start("manual", work=approve)
+        results = [work.delay(7), work.apply_async([8], countdown=60)]
+        harness.run()
+        Operator(harness.app).cancel([result.id for result in results])
+        harness.run()
+        assert [result.state for result in results] == ["REVOKED"] * 2
+
+
+@pytest.mark.slow
+def test_operator_sees_the_history_of_a_real_worker(start):
+    harness, work = start("worker", tables="[records]")
+    work.delay(1)
+    eventually(lambda: Operator(harness.app).history(states=["succeeded"]), within=60)
