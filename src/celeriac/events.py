@@ -341,6 +341,16 @@ VOCABULARY: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "task {task} was called as {called_as}, so its policy's {keys} cannot apply. To apply all of it, {fix}.",
     ),
+    "task.send_awaited": (
+        logging.WARNING,
+        "{method}() sends the task {task}, but its result cannot be awaited. Remove the await, or define the task "
+        "with @celeriac.task and await a{method}() instead. To wait for the task's value, await that result's aget()",
+    ),
+    "unique.own_call": (
+        logging.WARNING,
+        "the unique task {task} has sent a call that equals its own. Such a call runs even within the duration "
+        "of `until`, so the task can repeat without end. If that is not intended, skip the call in the task",
+    ),
     "map.progress_unsent": (
         logging.WARNING,
         "the map {task_id} of {task} waits in its slot, because no message can carry its values: {problem}.",

@@ -55,7 +55,7 @@ class Tasks:
 
     def call(self, arguments: Any, task_id: str = "", **call: Any) -> str:
         """Call the task as senders do, and return the id whose result the caller has."""
-        action, who, edition, _ = self.ask(task_id or uuid4().hex, **call)
+        action, who, edition, *_ = self.ask(task_id or uuid4().hex, **call)
         if action == "recover":
             self.take(self.claims.end_claim(self.name, self.rule, who, "failed"))
             self.is_silent = False

@@ -7,7 +7,7 @@ import re
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
@@ -31,6 +31,8 @@ _FOREVER = float("inf")
 _NEGATIVE_NUMBER = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 #: How long to wait for a dead letter after the task's failure has been stored.
 _DEAD_LETTER_TIMEOUT_S = 2.0
+#: How long --wait is silent before it says what is holding the task back.
+_SILENT_WAIT_S = 3.0
 
 
 class CommandAcceptingNegativeNumbers(click.Command):
@@ -229,9 +231,11 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
     """Send a task and return its `AsyncResult`. `wait` is the value of --wait, which may have taken an argument.
 
     Raises:
-        CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments.
+        CommandError: UP-021 if the task is not registered, or UP-022 if it does not accept the arguments, or
+            UP-028 if its queue is not declared.
         SuperviseError: If the broker or the result backend is unreachable.
     """
+    from celery.exceptions import QueueNotFound
     from kombu.exceptions import OperationalError
 
     from celeriac.control.actions.submitting import submit
@@ -241,6 +245,14 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
         return submit(plan, app, call, lambda: None if unchecked else require_registered_task(app, task))
     except CeleriacError:
         raise
+    except QueueNotFound as error:
+        raise CommandError(
+            "UP-028",
+            f"{task} was not sent, because its queue is not declared",
+            at=call.queue,
+            known=sorted(app.amqp.queues),
+            fix="use one of these queues, or declare the queue in the plan and list it in the queues of a pool",
+        ) from error
     except (OperationalError, OSError, RuntimeError) as error:
         # Celery raises RuntimeError if the result backend is unreachable.
         reason = " ".join(str(error).split())
@@ -304,7 +316,7 @@ def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | No
     if not as_json:
         echo(f"sent as {sent.id}", err=True)
     try:
-        outcome = sent.get(timeout=timeout_s, propagate=False)
+        outcome = wait_for_outcome(project, sent, timeout_s)
     except ResultTimeout:
         return print_timeout_explanation(project, sent.id, as_json=as_json)
     succeeded = sent.state == "SUCCESS"
@@ -334,6 +346,29 @@ def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | No
                 err=True,
             )
     return 0 if succeeded else 1
+
+
+def wait_for_outcome(project: Project, sent: Any, timeout_s: float | None) -> Any:
+    """Return a task's value or exception. If it is slow to come, say what must be done for the task to start."""
+    from celery.exceptions import TimeoutError as ResultTimeout
+
+    if timeout_s is not None and timeout_s <= _SILENT_WAIT_S:
+        return sent.get(timeout=timeout_s, propagate=False)
+    with suppress(ResultTimeout):
+        return sent.get(timeout=_SILENT_WAIT_S, propagate=False)
+    print_obstacle(project, sent.id)
+    if timeout_s is not None:
+        timeout_s -= _SILENT_WAIT_S
+    return sent.get(timeout=timeout_s, propagate=False)
+
+
+def print_obstacle(project: Project, task_id: str) -> None:
+    """Print why a task has not started, if there is something that the user can do about it."""
+    from celeriac.control.explaining.why import explain
+
+    explanation = explain(project.plan, project.app(), task_id)
+    if explanation.verdict in ("waiting", "delayed") and explanation.next_step:
+        echo(f"{explanation.sentence}\n  {explanation.next_step}", err=True)
 
 
 def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
@@ -371,4 +406,6 @@ def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) 
     else:
         echo(task_id)
         echo(f"did not end in time: {explanation.sentence}", err=True)
+        if explanation.next_step:
+            echo(f"  {explanation.next_step}", err=True)
     return 1

@@ -15,6 +15,7 @@ import celery
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
 from celery.app.defaults import DEFAULTS
+from celery.exceptions import QueueNotFound
 from celery.utils.functional import maybe_list
 from kombu.entity import Queue
 from kombu.exceptions import LimitExceeded
@@ -296,6 +297,18 @@ class Router(stock.Router):
             if value is not None:
                 route[option] = value
         return route
+
+    def expand_destination(self, route: Any) -> Any:
+        """Replace the name of a route's queue with the queue, or say how to declare it."""
+        name = route.get("queue") if isinstance(route, Mapping) else route
+        try:
+            return super().expand_destination(route)
+        except QueueNotFound as error:
+            declared = ", ".join(sorted(self.queues))
+            raise QueueNotFound(
+                f"{error.args[0]}. Use a declared queue ({declared}), "
+                f"or add [queues.{name}] to the plan and list it in the queues of a pool"
+            ) from None
 
     def _find_queue(self, queue: str | Queue) -> Any:
         queues: Any = self.queues

@@ -65,6 +65,7 @@ class FlowAdmission:
         self.named_calls = NamedCallKeys(context, requests)
         self.bounded_queues = bounds.queues
         self._reported_delayed: set[str] = set()
+        self._reported_own_calls: set[str] = set()
 
     def claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, send: Send
@@ -108,6 +109,8 @@ class FlowAdmission:
                 # The store may have recorded the id, and their callers would then get this call's result.
                 return _move_to_task(message, str(uuid4()))
             return None
+        if decision.escapes_duration:
+            self._warn_of_own_call(message.name)
         return _apply_decision(decision, message)
 
     def needs_place(self, message: TaskMessage) -> bool:
@@ -118,6 +121,11 @@ class FlowAdmission:
         if message.due_at > time.time() and message.name not in self._reported_delayed:
             self._reported_delayed.add(message.name)
             emit("flow", "flow.order_delayed", task=message.name)
+
+    def _warn_of_own_call(self, task: str) -> None:
+        if task not in self._reported_own_calls:
+            self._reported_own_calls.add(task)
+            emit("flow", "unique.own_call", task=task)
 
     def forget_outcome(self, task_id: str) -> None:
         """Clear the recorded outcome of a task id that is being sent again. An outage does not fail the send."""
@@ -237,7 +245,7 @@ class FlowAdmission:
 
 
 def _apply_decision(decision: DuplicateCallDecision, message: TaskMessage) -> CallMerged | None:
-    action, task_id, revision, not_after = decision
+    action, task_id, revision, not_after, _ = decision
     if action in ("join", "drop"):
         message.merged_into = task_id
         return CallMerged(task_id, is_dropped=action == "drop")

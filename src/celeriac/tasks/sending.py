@@ -45,6 +45,7 @@ from celeriac.tasks.batched import require_single_call_argument
 from celeriac.tasks.forwarding import carry_revocation, options_of_sender, own_queue_of
 from celeriac.tasks.pickled import pickle_arguments
 from celeriac.tasks.stages import NO_POLICY, Path, always, policy_of
+from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
 #: Builds and publishes the message for a call's args, kwargs and options, and returns its result.
 Send = Callable[[Args | None, Kwargs | None, Options], AsyncResult]
@@ -200,7 +201,15 @@ def _identify(call: Call) -> None:
     # Something waits for such a call by its own id, or it may never be sent.
     identity = deduplication_key(task, call.args, call.kwargs, message.key or "")
     is_exclusive = _must_keep_id(call, identity) or call.is_awaited or bool(options.get("group_id"))
-    is_exclusive = is_exclusive or bool(message.after) or CURRENT_OUTBOX_BLOCK.get() is not None
+    is_exclusive = is_exclusive or bool(message.after)
+    if not is_exclusive and CURRENT_OUTBOX_BLOCK.get() is not None:
+        is_exclusive = True
+        warn_of_unapplied_policy(
+            task,
+            ("unique", "debounce"),
+            called_as="part of an outbox() block, whose calls are never merged",
+            fix="send it after the commit, or from another task that the outbox sends",
+        )
     if debounce is not None:
         if is_exclusive or options.get("eta") or options.get("countdown"):
             return

@@ -14,6 +14,7 @@ from celeriac.protocols import BoundTask
 from celeriac.steps.journals.stored_errors import is_final
 from celeriac.steps.runs.run import forgiven_retries
 from celeriac.system.progress_marks import mark_progress
+from celeriac.tasks.awaited_sends import warn_if_awaited
 from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
 from celeriac.tasks.policy import (
@@ -111,6 +112,7 @@ class Task(celery.Task):
 
         if self.__module__ == "__main__":
             warn_of_script_name(self)
+        warn_if_awaited(str(self.name))
 
         def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
             fast_sender = getattr(self.app.amqp, "fast_sender", None)

@@ -235,7 +235,8 @@ def _describe_queue_obstacle(queue: str, pause: Pause | None, *, has_consumer: b
         resume = Command(f"to resume the queue: celeriac resume {target}")
         return f" That queue is paused until {until}.", resume
     if not has_consumer:
-        return " No worker consumes from that queue.", f"start a worker of a pool that consumes from {queue}"
+        start = f"start a worker of a pool that consumes from {queue}, for example with `celeriac up`"
+        return " No worker consumes from that queue.", start
     return "", None
 
 

@@ -143,12 +143,14 @@ class DuplicateCallDecision(NamedTuple):
         action: "send" publishes it and "hold" stores it in the claim, both under `task_id`. "join" and "drop" discard
             it. "recover" asks the caller to end the claim of `task_id`, which has gone, and to ask again.
         not_after: The latest time at which a debounced task must run.
+        escapes_duration: Whether the call is kept only because its own task sent it, although `until` is a duration.
     """
 
     action: Literal["send", "hold", "join", "drop", "recover", "wait"]
     task_id: str
     edition: int = 0
     not_after: float = float("inf")
+    escapes_duration: bool = False
 
 
 class StoredDuplicate(NamedTuple):
@@ -605,7 +607,10 @@ def _resolve_duplicate_call(
         return claim, DuplicateCallDecision("hold", claim.task_id, revision, claim.since + rule.at_most_s)
     # All calls from now on share the next run.
     claim = claim if claim.next_id else replace(claim, next_id=call.task_id)
-    return claim, DuplicateCallDecision("hold", claim.next_id, claim.next_revision(claim.next_id))
+    escapes_duration = is_from_holder and rule.lasts_s > 0 and rule.on_conflict in ("join", "drop")
+    return claim, DuplicateCallDecision(
+        "hold", claim.next_id, claim.next_revision(claim.next_id), escapes_duration=escapes_duration
+    )
 
 
 def _issue_new_revision(claim: UniquenessClaim) -> tuple[UniquenessClaim, DuplicateCallDecision]:
