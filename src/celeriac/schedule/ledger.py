@@ -238,3 +238,8 @@ class ScheduleLedger:
             return key
         # Without a name, `add_periodic_task` uses the repr of the whole call, which can be long.
         return f"{self._project[:80]}/{self._kind}/{sha256(name.encode()).hexdigest()}"
+
+
+def backfill_key(project: str, regular_task_id: str) -> str:
+    """Return the key of the document that has the task id of an occurrence's latest backfill."""
+    return f"{project}/backfill/{regular_task_id}"

@@ -13,6 +13,7 @@ import celeriac
 from applications.console import record
 from applications.shop import Shop
 from celeriac import Operator, Policy, Schedule, Unique
+from celeriac.app.deployment.store_contents import move_contents
 from celeriac.cli import dead as commands
 from celeriac.cli import output
 from celeriac.control.explaining.why import explain
@@ -22,6 +23,7 @@ from celeriac.message import wire
 from celeriac.message.description import TaskDescription
 from celeriac.plan import Payloads, Records, Security
 from celeriac.records import Description, EventDetail, LetterFilter, Run, RunEvent
+from celeriac.schedule.ledger import ScheduleLedger
 from celeriac.security.encryption import new_key
 from faults.failing import failing
 
@@ -190,7 +192,7 @@ def test_a_discarded_backfill_supersedes_nothing(shop):
 
 def test_a_replay_of_the_regular_run_supersedes_its_dead_backfill(shop):
     slot = 1767232800.0
-    regular, _ = warnings.read_occurrence_task_ids(shop.flow.store, "shop", "nightly", slot)
+    regular = ScheduleLedger(shop.flow.store, "shop").task_id("nightly", slot)
     shop.nightly.apply_async(task_id=regular, headers={wire.SCHEDULE: "nightly", wire.SLOT: slot})
     waiting(shop)
     backfill(shop)
@@ -200,10 +202,71 @@ def test_a_replay_of_the_regular_run_supersedes_its_dead_backfill(shop):
     assert kinds(shop, second) == ["superseded"]
 
 
+def dead_runs(shop, count):
+    """Let one occurrence fail several times, and return its dead letters, oldest first."""
+    for _ in range(count):
+        backfill(shop)
+        letters = waiting(shop)
+    return letters
+
+
+def planned(shop, **flags):
+    [occurrence] = Operator(shop.app).backfill_schedule("nightly", "2026-01-01", dry_run=True, **flags)
+    return occurrence.state, occurrence.is_selected
+
+
+def test_a_backfill_skips_an_occurrence_whose_replay_is_running(shop):
+    shop.letters.replay(dead_runs(shop, 1))
+    message = shop.fetch()
+    message.ack()
+    assert (planned(shop), planned(shop, again=True)) == (("replayed", False), ("replayed", True))
+
+
+def test_a_backfill_sends_an_occurrence_whose_replay_has_failed(shop):
+    shop.letters.replay(dead_runs(shop, 1))
+    shop.drain()
+    assert planned(shop)[1]
+    waiting(shop)
+    assert planned(shop)[1]
+
+
+def test_a_replay_of_an_earlier_backfill_settles_the_occurrence(shop):
+    older, newer = dead_runs(shop, 2)
+    shop.is_broken = False
+    shop.letters.replay([older], skips="nothing")
+    shop.drain()
+    assert (kinds(shop, newer), planned(shop)) == (["superseded"], ("succeeded", False))
+
+
+@pytest.mark.parametrize("mishap", ["discard the last", "replay the first"])
+def test_a_bulk_replay_sends_exactly_one_of_several_dead_runs(shop, mishap):
+    first, _, last = dead_runs(shop, 3)
+    if mishap == "discard the last":
+        shop.letters.discard([last])
+    else:
+        shop.letters.replay([first], skips="nothing")
+    letters = waiting(shop)
+    shop.is_broken = False
+    shop.letters.replay(letters)
+    shop.letters.replay(waiting(shop))
+    shop.drain()
+    assert shop.ran == ["done"]
+
+
+def test_a_run_stays_superseded_after_a_move(shop, tmp_path):
+    [letter] = dead_runs(shop, 1)
+    shop.is_broken = False
+    backfill(shop)
+    shop.drain()
+    with closing(Shop(tmp_path, "sqlite:///new.db", schedules=shop.plan.schedules)) as moved:
+        move_contents(shop.flow.context, moved.flow.context)
+        assert (kinds(moved, letter), planned(moved)) == (["superseded"], ("succeeded", False))
+
+
 def test_a_store_that_cannot_be_read_is_reported_and_skips_nothing(shop):
     backfill(shop)
     [letter] = waiting(shop)
-    with failing(warnings, "read_occurrence_task_ids", CoordinationUnavailable("X-1", "down", fix="wait")):
+    with failing(warnings, "read_latest_backfill", CoordinationUnavailable("X-1", "down", fix="wait")):
         outcome = shop.letters.replay([letter])
     assert (outcome.done, [warning.kind for warning in outcome.warnings]) == ((letter,), ["unchecked"])
 

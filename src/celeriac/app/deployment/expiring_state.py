@@ -15,10 +15,11 @@ from celeriac.flow.key_names import StoreKeyNames
 from celeriac.flow.merging.claims import newest_call_key
 from celeriac.flow.throttling.breaker import select_unclosed
 from celeriac.flow.throttling.breaker_index import BreakerIndex
+from celeriac.schedule.ledger import backfill_key
 
 
 def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
-    """Copy reported events, the use of rates, breakers, and the notes about unfinished calls."""
+    """Copy reported events, the use of rates, breakers, and the notes about unfinished calls and backfills."""
 
     def uncopied(kind: Deadline, prefix: str) -> list[tuple[str, timedelta]]:
         entries = source.store.time_left(kind, prefix)
@@ -30,7 +31,7 @@ def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
     for key, left in uncopied("rate", "rate:"):
         # One start at this pace uses the rate up for as long as the old store's starts have.
         target.store.request_rate_slot(key, "move", RateSpec(left, timedelta()), patience=timedelta())
-    for prefix in _document_prefixes(source.names):
+    for prefix in _document_prefixes(source.plan.name, source.names):
         # A breaker's timer has the longer key. It goes first, because an open breaker without one allows a probe.
         for key, left in sorted(uncopied("document", prefix), reverse=True):
             if found := source.store.load_document(key):
@@ -39,7 +40,7 @@ def copy_expiring_state(source: FlowContext, target: FlowContext) -> None:
     BreakerIndex(target.store).add(entry for entry, _ in select_unclosed(target.store, listed))
 
 
-def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
+def _document_prefixes(project: str, names: StoreKeyNames) -> tuple[str, ...]:
     return (
         "breaker:",
         "revoked:",  # revoked tasks that a unique call must not join
@@ -51,4 +52,5 @@ def _document_prefixes(names: StoreKeyNames) -> tuple[str, ...]:
         names.document_key("deferred:"),  # ordered calls that are waiting for a breaker or a rate
         names.document_key("batch-place:"),  # the last batch of each queue that keeps its order
         f"{names.prefix}compensation-requests/",
+        backfill_key(project, ""),
     )

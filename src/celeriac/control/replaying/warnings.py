@@ -11,7 +11,7 @@ import msgspec
 
 from celeriac.control.replaying.errbacks import CALLED, UNCONFIRMED, Errback, find_errbacks
 from celeriac.control.runs import History
-from celeriac.control.scheduling.occurrences import UNDONE, read_occurrence_task_ids, read_run_state
+from celeriac.control.scheduling.occurrences import UNDONE, DeadRuns, read_latest_backfill, read_run_state
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
 from celeriac.message.user_data import Public
@@ -91,6 +91,7 @@ class _WarningFinder:
         self._app = app
         self._records = records
         self._history = history
+        self._dead_runs = DeadRuns(app, records, history)
         self._latest_scheduled_success = cache(self._find_latest_scheduled_success)
 
     def find(self, letters: Sequence[Letter]) -> Iterator[ReplayWarning]:
@@ -175,37 +176,34 @@ class _WarningFinder:
         if message.schedule is None or message.slot is None:
             return None
         context = get_flow_control(self._app).context
-        regular, backfill = read_occurrence_task_ids(
-            context.store, context.plan.name, message.schedule, message.slot
-        )
+        backfill = read_latest_backfill(context.store, context.plan.name, message.schedule, message.slot)
         if backfill is None:
             return None
-        others = self._read_newest_letters({regular, backfill} - {str(letter.task_id)})
+        dead_runs = self._dead_runs.of_occurrence(letter.task, message.schedule, message.slot)
+        others = {run.task_id: run for run in dead_runs if run.task_id != letter.task_id}
         if backfill != letter.task_id:
-            state = read_run_state(self._app, self._history, backfill)
-            own_letter = others.get(backfill)
-            if own_letter and own_letter.state == "waiting":
-                sentence = (
-                    f"A backfill has run this occurrence again as {backfill}, which is a dead letter too. "
-                    "Replay only one of them."
-                )
-                return _warning(letter, "superseded", sentence, backfill)
-            # A replay does not remove the earlier failure.
-            if own_letter and own_letter.state != "discarded" and state != "succeeded":
-                state = "replayed"
+            latest = others.get(backfill)
+            state = latest.state if latest else read_run_state(self._app, self._history, backfill)
             if state not in UNDONE:
                 sentence = (
                     f"A backfill has run this occurrence again as {backfill} ({state or 'outcome not recorded'}). "
                     "A replay would repeat its work, so discard the dead letter."
                 )
                 return _warning(letter, "superseded", sentence, backfill)
-        first = others.get(regular)
-        if first and first.replayed_at and first.replayed_at > (message.sent or 0.0):
+        for run in others.values():
+            if run.state not in UNDONE and (run.letter.claimed_at or 0.0) > (message.sent or 0.0):
+                sentence = (
+                    f"Another run of this occurrence, {run.task_id}, has been replayed since ({run.state}). "
+                    "A replay would repeat its work, so discard the dead letter."
+                )
+                return _warning(letter, "superseded", sentence, run.task_id)
+        last = next((run for run in dead_runs if run.letter.state == "waiting"), None)
+        if last and last.task_id != letter.task_id:
             sentence = (
-                f"The first run of this occurrence, {regular}, has been replayed since this backfill was sent. "
-                "A replay would repeat its work, so discard the dead letter."
+                f"Another run of this occurrence, {last.task_id}, has failed since and is a dead letter too. "
+                "Replay only one of them."
             )
-            return _warning(letter, "superseded", sentence, regular)
+            return _warning(letter, "superseded", sentence, last.task_id)
         return None
 
     def _find_latest_scheduled_success(self, task: str | None, schedule: str | None) -> RunRecord | None:

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from datetime import date, datetime, time, timedelta, tzinfo
+from functools import cache
 from itertools import islice, takewhile
+from typing import NamedTuple
 from uuid import uuid4
 
 import msgspec
-from celery import Celery
+from celery import Celery, states
 from msgspec.structs import replace
 
 from celeriac.app.pending import PendingTasks
 from celeriac.control.runs import History, lifecycle_state
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import ScheduleError
+from celeriac.message.task import epoch_seconds
 from celeriac.message.user_data import Public
+from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
+from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.schedule.dispatch import find_last_missed
-from celeriac.schedule.ledger import ScheduleLedger, ScheduleState
+from celeriac.schedule.ledger import ScheduleLedger, ScheduleState, backfill_key
 from celeriac.schedule.sending import has_result_backend
 from celeriac.schedule.slots import DeclaredSchedule, count_from, is_counted_from_last_run, occurrences_after
 from celeriac.schedule.stored import conflict_error
@@ -28,7 +34,11 @@ _RESULT_STATES = {
 }  # fmt: skip
 #: The states in which a backfill sends an occurrence.
 UNDONE = ("unsent", "missed", "skipped", "failed", "dead", "discarded", "rejected", "revoked", "expired")
+#: The states in which a backfill sends an occurrence only on request.
+_MAY_BE_DONE = ("succeeded", "unknown", "replayed")
 _MAX_BACKFILL, _MAX_PENDING = 1000, 100_000
+#: How many of a task's newest dead letters are searched for the runs of an occurrence.
+_MAX_LETTERS = 10_000
 #: How long the task id of a backfilled occurrence is remembered.
 _BACKFILL_TTL = timedelta(days=90)
 
@@ -40,6 +50,7 @@ class Occurrence(msgspec.Struct, frozen=True, kw_only=True):
         slot: Its time in epoch seconds, without jitter.
         state: The state of its latest run, or "missed" or "skipped". It is "due" if beat will still send it, "unknown"
             if it may have been sent but neither the history nor the result backend has its run, and otherwise "unsent".
+            It is "replayed" if a dead letter of the occurrence has been replayed, and is not known to have ended.
         task_id: The id of its latest run, if it is known to have one.
         is_selected: Whether the backfill sends it. `state` is then that of the earlier run.
     """
@@ -60,17 +71,61 @@ def read_run_state(app: Celery, history: History, task_id: str) -> str | None:
     return _RESULT_STATES.get(app.backend.get_task_meta(task_id)["status"], recorded)
 
 
-def read_occurrence_task_ids(
-    store: Coordination, project: str, name: str, slot: float
-) -> tuple[str, str | None]:
-    """Return the id under which beat sends an occurrence, and that of its latest backfill if it has had one."""
-    regular = ScheduleLedger(store, project).task_id(name, slot)
-    backfill = store.load_document(_backfill_key(project, regular))
-    return regular, backfill.value.decode() if backfill else None
+def read_latest_backfill(store: Coordination, project: str, name: str, slot: float) -> str | None:
+    """Return the task id of an occurrence's latest backfill, if it has had one."""
+    backfill = store.load_document(backfill_key(project, ScheduleLedger(store, project).task_id(name, slot)))
+    return backfill.value.decode() if backfill else None
 
 
-def _backfill_key(project: str, regular_task_id: str) -> str:
-    return f"{project}/backfill/{regular_task_id}"
+class DeadRun(NamedTuple):
+    """A run of an occurrence that has become a dead letter, with its newest letter and its present state."""
+
+    task_id: str
+    letter: Letter
+    state: str
+
+
+class DeadRuns:
+    """Finds the runs of an occurrence that have become dead letters. A replay can revive any of them."""
+
+    def __init__(self, app: Celery, records: DeadLetterStore, history: History) -> None:
+        self._app = app
+        self._records = records
+        self._history = history
+        self._letters_of_task = cache(self._read_letters_by_occurrence)
+
+    def of_occurrence(self, task: str | None, name: str, slot: float) -> list[DeadRun]:
+        """Return the runs, the last to fail first. Raises `RecordsError` if the dead letters are unavailable."""
+        letters = self._letters_of_task(task).get((name, slot), {})
+        return [DeadRun(task_id, letter, self._read_state(letter)) for task_id, letter in letters.items()]
+
+    def _read_letters_by_occurrence(self, task: str | None) -> dict[tuple[str, float], dict[str, Letter]]:
+        found: dict[tuple[str, float], dict[str, Letter]] = defaultdict(dict)
+        for letter in self._records.find_for_list(LetterFilter(task=task), _MAX_LETTERS):
+            message = letter.to_message()
+            if message.schedule is None or message.slot is None or letter.reason in UNAUTHENTICATED_REASONS:
+                continue
+            found[message.schedule, message.slot].setdefault(str(letter.task_id), letter)
+        return found
+
+    def _read_state(self, letter: Letter) -> str:
+        if letter.state == "waiting":
+            return "dead"
+        if letter.state == "discarded":
+            return "discarded"
+        state = read_run_state(self._app, self._history, str(letter.task_id))
+        # The result backend keeps the earlier failure until the replay has ended.
+        if state in (None, "failed", "dead") and not self._has_replay_failed(letter):
+            return "replayed"
+        return state or "failed"
+
+    def _has_replay_failed(self, letter: Letter) -> bool:
+        if not has_result_backend(self._app):
+            return False
+        result = self._app.backend.get_task_meta(letter.task_id)
+        if result["status"] != states.FAILURE:
+            return False
+        return epoch_seconds(result.get("date_done")) > (letter.claimed_at or letter.died_at)
 
 
 class OccurrenceRuns:
@@ -86,11 +141,14 @@ class OccurrenceRuns:
         self._entry = entry
         self._ledger = ScheduleLedger(store, plan.name)
         self._history = History(plan)
+        self._records = DeadLetterStore(plan.state, plan.folder)
+        self._dead_runs = DeadRuns(app, self._records, self._history)
         #: The version of each occurrence's backfill record when it was read.
         self._versions: dict[float, int] = {}
 
     def close(self) -> None:
-        """Close the history."""
+        """Close the database connections."""
+        self._records.close()
         self._history.close()
 
     def recent(self) -> list[Occurrence]:
@@ -118,13 +176,23 @@ class OccurrenceRuns:
         missed = find_last_missed(self._app, declared, entry, now, deadline_s)
         is_active = entry.text == times.text and entry.paused_at is None
         found = []
-        for item in self._look_up(slots, {task.id: task.state for task in queued}):
+        for latest in self._look_up(slots, {task.id: task.state for task in queued}):
+            item = self._with_replayed_run(latest)
             is_unsent = is_active and item.slot > (missed or entry.settled)
             is_due = is_unsent or item.slot in (entry.claimed, *entry.waiting)
             state = "due" if is_due and item.state == "unsent" else item.state
-            is_selected = state in UNDONE or (again and state in ("succeeded", "unknown"))
+            is_selected = state in UNDONE or (again and state in _MAY_BE_DONE)
             found.append(replace(item, state=state, is_selected=is_selected))
         return found
+
+    def _with_replayed_run(self, occurrence: Occurrence) -> Occurrence:
+        """If the latest run has left the work undone, prefer any run that a replay has revived."""
+        if occurrence.task_id is None or occurrence.state not in UNDONE:
+            return occurrence
+        for run in self._dead_runs.of_occurrence(self._declared.task, self._declared.name, occurrence.slot):
+            if run.state not in UNDONE:
+                return replace(occurrence, state=run.state, task_id=run.task_id)
+        return occurrence
 
     def _run_in_period(self, start: float, end: float | None) -> float:
         """Return the occurrence that beat has handled in one period of a drifting interval, or else its start."""
@@ -162,7 +230,7 @@ class OccurrenceRuns:
         return "unknown" if is_older and entry.sent > len(listed) else "unsent"
 
     def _key(self, slot: float) -> str:
-        return _backfill_key(self._plan.name, self._ledger.task_id(self._declared.name, slot))
+        return backfill_key(self._plan.name, self._ledger.task_id(self._declared.name, slot))
 
 
 def _parse_time(text: str, zone: tzinfo, time_of_date: time) -> float:
