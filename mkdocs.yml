@@ -52,6 +52,7 @@ nav:
   - Send tasks:
       - Send a task: docs/how-to/sending.md
       - Routing and priorities: docs/how-to/routing.md
+      - Chains, groups and chords: docs/how-to/workflows.md
       - Many tasks at once: docs/how-to/send-many.md
       - Sending from other languages: docs/how-to/other-languages.md
       - Transactional outbox: docs/how-to/outbox.md

@@ -41,6 +41,13 @@ def asked(made, code):
     return json.loads(done.stdout.splitlines()[-1])
 
 
+@pytest.mark.slow
+def test_code_samples_of_the_workflow_page_run(project):
+    made, _ = written(project, page("workflows"))
+    made.write("celeriac.toml", '[celeriac]\nimports = ["shop"]\n')
+    pass_their_own_tests(made, 1)
+
+
 @pytest.mark.full
 def test_code_samples_of_the_testing_page_run(project):
     made, _ = written(project, page("testing"))
