@@ -8,15 +8,18 @@ from support.project import PLAN
 
 pytestmark = pytest.mark.slow
 
-#: The function puts the module's variables in a cycle, which only the garbage collector frees.
 APP = """
-import atexit, os
 import celeriac
+from shop_log import record
 
 app = celeriac.create_app()
+"""
+#: Python clears the variables of a module that is still referenced at exit. Nothing refers to this one, and the
+#: function puts its variables in a cycle, so only the garbage collector frees them.
+LOG_MODULE = """
+import atexit, os
 
-@app.task
-def work():
+def record():
     pass
 
 {statements}
@@ -52,7 +55,8 @@ main()
 
 def project_with(project, statements):
     shop = project(plan=PLAN.replace("imports", 'app = "shop_app"\nimports'))
-    shop.write("shop_app.py", APP.format(statements=statements))
+    shop.write("shop_app.py", APP)
+    shop.write("shop_log.py", LOG_MODULE.format(statements=statements))
     return shop
 
 
