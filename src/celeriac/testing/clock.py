@@ -93,8 +93,6 @@ def _find_shifter() -> Shift | None:
     freezegun = sys.modules.get("freezegun.api")
     if freezegun is not None and freezegun.freeze_factories:
         return freezegun.freeze_factories[-1].tick
-    names = vars(sys.modules["time_machine"]) if "time_machine" in sys.modules else {}
-    travellers = names.get("traveller_stack") or names.get(
-        "coordinates_stack"
-    )  # The second is that of version 2.
+    time_machine = sys.modules.get("time_machine")
+    travellers = [] if time_machine is None else time_machine.traveller_stack
     return travellers[-1].shift if travellers else None
