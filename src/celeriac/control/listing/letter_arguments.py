@@ -28,7 +28,7 @@ class DeadLetter(Letter, frozen=True, kw_only=True, dict=True):
         """Return a letter whose arguments an app decodes."""
         result = DeadLetter(**asdict(letter))
         # The app is no field, so that the letter can still be serialized.
-        result.__dict__["_app"] = app
+        result.__dict__["decoding_app"] = app
         return result
 
     @property
@@ -43,7 +43,7 @@ class DeadLetter(Letter, frozen=True, kw_only=True, dict=True):
 
     @cached_property
     def _arguments(self) -> tuple[list[Any] | None, dict[str, Any] | None]:
-        app = self.__dict__.get("_app")
+        app = self.__dict__.get("decoding_app")
         if app is None:  # This is a copy.
             return None, None
         try:
