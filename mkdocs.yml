@@ -32,11 +32,17 @@ nav:
       - Guided tour: docs/how-to/tutorial.md
   - Recipes:
       - Mail: docs/recipes/mail.md
+      - Outgoing webhooks: docs/recipes/outgoing-webhooks.md
       - Incoming webhooks: docs/recipes/incoming-webhooks.md
       - Search index: docs/recipes/search-index.md
       - Export: docs/recipes/export.md
       - Reminder: docs/recipes/reminder.md
+      - Many items: docs/recipes/many-items.md
+      - Model API: docs/recipes/model-api.md
+      - Sync for each customer: docs/recipes/customer-sync.md
+      - Nightly pipeline: docs/recipes/nightly-pipeline.md
       - Payment: docs/recipes/payment.md
+      - External job: docs/recipes/external-job.md
   - Write tasks:
       - Define a task: docs/how-to/tasks.md
       - Retries: docs/how-to/retries.md

@@ -10,12 +10,16 @@ from service.stand_ins import http
 router = APIRouter()
 
 
-@celeriac.task
+class UnknownAddress(Exception):
+    pass
+
+
+@celeriac.task(throws=(UnknownAddress,))
 def import_row(address: str) -> None:
     response = http.get("https://geocoder.test/", params={"address": address})
     position = response.raise_for_status().json()["position"]
     if position is None:
-        raise ValueError("unknown address")
+        raise UnknownAddress
     with Session.begin() as session:
         session.merge(Place(address=address, position=position))
 

@@ -51,3 +51,16 @@ def test_a_replay_deletes_the_job_after_a_long_outage(celeriac_letters):
     celeriac_letters.replay(transcode)
     assert result.get() == "intro.webm"
     assert changes() == ["PUT", "DELETE"]
+
+
+@pytest.mark.celeriac("manual")
+def test_cancelling_during_an_outage_deletes_the_job_afterwards(celeriac_bench, operator):
+    result = transcode.delay("intro")
+    celeriac_bench.run()
+    stand_ins.fail("transcoder.test")
+    operator.cancel(result.id)
+    celeriac_bench.advance("1m")
+
+    stand_ins.restore("transcoder.test")
+    celeriac_bench.drain()
+    assert changes() == ["PUT", "DELETE"]

@@ -12,6 +12,7 @@ def test_a_bad_row_does_not_stop_the_rest(celeriac_bench, client):
 
     celeriac_bench.drain()
     assert client.get(f"/imports/{job}").json() == {"imported": 2, "failed": ["Nowhere"]}
+    celeriac_bench.letters.none()
 
 
 def test_only_the_failures_are_retried(client, celeriac_letters):

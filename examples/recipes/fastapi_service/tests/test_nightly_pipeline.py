@@ -1,4 +1,4 @@
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import pytest
 import time_machine
@@ -9,9 +9,10 @@ pytestmark = pytest.mark.celeriac("manual")
 
 
 @pytest.fixture(autouse=True)
-def start_before_the_run_of_2_march():
-    with time_machine.travel(datetime(2030, 3, 2, 2, 50, tzinfo=UTC), tick=False):
-        yield
+def clock():
+    """Start ten minutes before the run of 2 March."""
+    with time_machine.travel(datetime(2030, 3, 2, 2, 50, tzinfo=UTC), tick=False) as clock:
+        yield clock
 
 
 def reported():
@@ -41,10 +42,11 @@ def test_a_replay_continues_with_its_own_day(celeriac_bench, celeriac_letters):
     assert len(stand_ins.received("shop.test")) == 1
 
 
-def test_a_missed_night_is_backfilled(celeriac_bench, operator):
-    operator.backfill_schedule("nightly", "2030-02-20")
+def test_missed_nights_are_caught_up(celeriac_bench, clock):
     celeriac_bench.run()
-    assert reported() == ["/days/2030-02-19"]
+    clock.shift(timedelta(days=2))
+    celeriac_bench.advance("1m")
+    assert reported() == ["/days/2030-03-01", "/days/2030-03-02"]
 
 
 def test_run_now_loads_yesterday(celeriac_bench):
