@@ -127,9 +127,23 @@ def test_an_errback_that_has_run_is_named_and_does_not_stop_the_replay(shop, for
         {"security": Security(keys=new_key(), encrypt=True)},
     ],
 )
-def test_the_errback_of_a_stored_or_encrypted_call_is_found(shop):
-    shop.ship.s("x" * 5000).on_error(shop.refund.si()).delay()
+@pytest.mark.parametrize("is_in_chord", [False, True])
+def test_the_errback_of_a_stored_or_encrypted_call_is_found(shop, is_in_chord):
+    ship, refund = shop.ship.s("x" * 5000), shop.refund.si()
+    workflow = (
+        chord([ship, shop.fine.s()], shop.fine.s().on_error(refund)) if is_in_chord else ship.on_error(refund)
+    )
+    workflow.delay()
     assert kinds(shop, *waiting(shop)) == ["errback"]
+
+
+@pytest.mark.parametrize("fields", [{"security": Security(keys=new_key(), encrypt=True)}])
+def test_a_process_without_the_key_says_that_it_has_not_checked(shop, tmp_path):
+    shop.ship.delay()
+    letters = waiting(shop)
+    security = Security(keys=new_key(), encrypt=True)
+    with closing(Shop(tmp_path, "sqlite:///coordination.db", security=security)) as other:
+        assert (kinds(shop, *letters), kinds(other, *letters)) == ([], ["unchecked"])
 
 
 def test_the_history_adds_the_outcome_of_an_errback(shop):

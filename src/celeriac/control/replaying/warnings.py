@@ -12,6 +12,7 @@ import msgspec
 from celeriac.control.replaying.errbacks import CALLED, UNCONFIRMED, Errback, find_errbacks
 from celeriac.control.runs import History
 from celeriac.control.scheduling.occurrences import UNDONE, DeadRuns, read_latest_backfill, read_run_state
+from celeriac.deadletters.call import read_canvas
 from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
 from celeriac.message.user_data import Public
@@ -39,7 +40,7 @@ class ReplayWarning(msgspec.Struct, frozen=True, kw_only=True):
         letter: The id of the dead letter.
         kind: "errback" if the failure has called one. "superseded" if its schedule's occurrence has been run again.
             "later-run" if a later run may have done its work. "caller" if its parent no longer waits for it. "child"
-            if its child is still a dead letter. "unchecked" if a store could not be read.
+            if its child is still a dead letter. "unchecked" if a store or its encrypted message could not be read.
         sentence: The warning in plain language. It contains no arguments or results.
         task_id: The other task that the sentence is about, if its id is known.
     """
@@ -123,6 +124,12 @@ class _WarningFinder:
         for letter in letters:
             for errback in errbacks.get(letter.id, ()):
                 yield _warning(letter, "errback", _describe_own_errback(errback), errback.task_id)
+            if letter.id not in errbacks and self._is_undecryptable(letter):
+                sentence = "Its errbacks could not be checked: this process cannot decrypt its message."
+                yield _warning(letter, "unchecked", sentence)
+
+    def _is_undecryptable(self, letter: Letter) -> bool:
+        return letter.to_message().is_encrypted and not read_canvas(letter, self._app)
 
     def _check_callers(self, letters: Sequence[Letter]) -> Iterator[ReplayWarning]:
         callers = {letter.id: str(letter.described.caller) for letter in letters}
