@@ -7,10 +7,9 @@ an awaitable.
 from __future__ import annotations
 
 import dis
-import sys
 from functools import lru_cache
-from inspect import CO_COROUTINE
-from types import CodeType, FrameType
+from inspect import CO_COROUTINE, currentframe
+from types import CodeType
 
 from celeriac.events import emit
 
@@ -19,7 +18,8 @@ _SENDING_METHODS = ("delay", "apply_async")
 
 def warn_if_awaited(task_name: str) -> None:
     """Warn, once for each place in the code, if the result of the `apply_async` that calls this will be awaited."""
-    caller: FrameType | None = sys._getframe(1)
+    caller = currentframe()
+    caller = caller and caller.f_back
     method = ""
     while caller is not None and caller.f_code.co_name in _SENDING_METHODS:
         method = caller.f_code.co_name
