@@ -274,7 +274,7 @@ def check_command(
     if errors:
         echo(format_count(len(errors), "error"), err=True)
     if exit_code == 0:
-        _print_passed_check(project, no_app, pending)
+        _print_passed_check(project, no_app, pending, warnings=len(problems))
     return exit_code
 
 
@@ -309,7 +309,7 @@ def _run_checks(
     return problems, release
 
 
-def _print_passed_check(project: Project, no_app: bool, pending: bool) -> None:
+def _print_passed_check(project: Project, no_app: bool, pending: bool, *, warnings: int) -> None:
     plan = project.declared_plan
     if not pending:
         is_broker_chosen = plan.brokers or (not no_app and project.plan.because)
@@ -322,7 +322,10 @@ def _print_passed_check(project: Project, no_app: bool, pending: bool) -> None:
         format_count(len(plan.pools), "pool"),
         format_count(len(schedules), "schedule"),
     ]
-    echo(f"{plan.source or plan.app}: OK ({', '.join(counts)})")
+    summary = f"{plan.source or plan.app}: OK ({', '.join(counts)})"
+    if warnings:
+        summary += f", with {format_count(warnings, 'warning')}"
+    echo(summary)
 
 
 def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:

@@ -109,3 +109,12 @@ def test_a_beat_table_without_replicas_starts_no_beat_and_says_so(tmp_path, tabl
     # Another beat may be sending these schedules, and a second one would send each of them twice.
     assert "beat" not in [process.kind for process in list_plan_processes(app.celeriac.plan)]
     assert [warning.code for warning in find_traps(app)] == expected
+
+
+def test_summary_of_check_counts_the_warnings(project):
+    checked = project(
+        plan=PLAN.replace("[celeriac]", '[celeriac]\nresults = "rpc://"'), tasks=TASKS
+    ).celeriac("check")
+    assert checked.returncode == 0, checked.stderr
+    warnings = checked.stderr.count("warning: ")
+    assert f"schedules), with {warnings} warning" in checked.stdout
