@@ -11,7 +11,6 @@ x-environment: &environment
   CELERIAC_OWN_CELERY_BROKER_URL: "${CELERY_BROKER_URL:-}" # replaces that URL if it names another host
   DATABASE_URL: "postgresql://showcase:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/showcase" # [celeriac].state, using the service defined below
   CELERIAC_OWN_DATABASE_URL: "${DATABASE_URL:-}" # replaces that URL if it names another host
-  CELERY_RESULT_BACKEND: "${CELERY_RESULT_BACKEND:-}" # [celeriac].results
   METRICS_PORT: "${METRICS_PORT:-}" # [metrics].address
   FLOWER_HEAVY_PORT: "${FLOWER_HEAVY_PORT:-}" # [flowers.heavy].address
   FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flowers.heavy].auth
@@ -296,7 +295,7 @@ services:
     stop_grace_period: 60s
     security_opt: [no-new-privileges:true]
     logging: *logging
-  # [celeriac].state
+  # [celeriac].results, [celeriac].state
   postgres:
     image: postgres:17-alpine
     environment:
