@@ -405,7 +405,11 @@ def _print_next_steps(adoption: AdoptionResult, *, err: bool) -> None:
     echo(f"\nNext: {cd_hint}celeriac check, then celeriac up in place of the commands above.", err=err)
     if adoption.edits and all(edit.file for edit in adoption.edits):
         files = ", ".join(dict.fromkeys(os.path.relpath(str(edit.file)) for edit in adoption.edits))
-        echo(f"Or keep those commands: edit {files}, and run celeriac recorder beside them.", err=err)
+        plan_option = f" --plan {quote(relative_folder)}" if cd_hint else ""
+        echo(
+            f"Or keep those commands: edit {files}, and run celeriac recorder{plan_option} beside them.",
+            err=err,
+        )
 
 
 @click.command()

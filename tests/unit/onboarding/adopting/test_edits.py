@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from celeriac.cli.project import _print_next_steps
 from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.onboarding.adopting.deployment import list_read_only_folder
 from celeriac.onboarding.adopting.discovery import find_celery_command_lines
-from celeriac.onboarding.adopting.edits import choose_edit
+from celeriac.onboarding.adopting.edits import Edit, choose_edit
 from celeriac.onboarding.adopting.questions import ask_about_construction
 
 pytestmark = pytest.mark.application
@@ -75,3 +77,12 @@ def test_service_with_a_read_only_project_is_told_where_to_write(tmp_path, name,
     (tmp_path / name).write_text(text)
     found = list_read_only_folder(tmp_path, find_celery_command_lines(tmp_path))
     assert [advice.code for advice in found] == ["ADOPT-162"] * is_reported
+
+
+@pytest.mark.parametrize(("folder", "command"), [(".", "recorder"), ("src", "recorder --plan src")])
+def test_recorder_is_given_a_plan_that_it_would_not_find(tmp_path, monkeypatch, capsys, folder, command):
+    monkeypatch.chdir(tmp_path)
+    edit = Edit("import celeriac; celeriac.adopt(app)", str(tmp_path / folder / "shop.py"))
+    adoption = Mock(folder=tmp_path / folder, edits=[edit], launcher=None, differences=[], questions=[])
+    _print_next_steps(adoption, err=False)
+    assert f"run celeriac {command} beside them" in capsys.readouterr().out
