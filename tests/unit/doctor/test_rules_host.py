@@ -74,6 +74,21 @@ def test_pool_processes_and_other_apps_are_not_counted_as_beats(system, monkeypa
     assert [beat.pid for beat in find_beat_processes(system(app="shop.celery:app").plan)] == [10]
 
 
+def test_beat_in_the_root_of_a_project_is_found_for_a_plan_in_src(system, monkeypatch, tmp_path):
+    def listed(pid, command, folder):
+        return SimpleNamespace(pid=pid, ppid=lambda: 1, cmdline=command.split, cwd=lambda: folder)
+
+    processes = [
+        listed(10, "celery -A shop.worker beat", tmp_path),
+        listed(20, "celery -A billing beat", tmp_path),
+        listed(30, "celery beat", tmp_path),
+        listed(40, "celery -A shop.worker beat", tmp_path.parent),
+    ]
+    monkeypatch.setattr("psutil.process_iter", lambda: processes)
+    plan = system(app="shop.worker", folder=tmp_path / "src").plan
+    assert [beat.pid for beat in find_beat_processes(plan)] == [10]
+
+
 @pytest.mark.parametrize(("known", "level"), [({TELL_TASK: ""}, "advice"), ({}, "trouble")])
 def test_worker_with_other_code_is_trouble_only_if_it_discards_calls(system, monkeypatch, known, level):
     shop = system(**ONE)
@@ -156,6 +171,16 @@ def test_unwritable_state_directory_is_reported(system, tmp_path):
     assert found.level == "trouble"
     assert "is no folder" in found.message
     assert "broker" in found.facts["holds"]
+
+
+def test_read_only_project_is_healthy_if_its_stores_are_elsewhere(system, monkeypatch, tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    monkeypatch.setattr("celeriac.doctor.readings.host.os.access", lambda path, _: path != project)
+    elsewhere = {name: f"sqlite:///{tmp_path}/{name}.db" for name in ("broker", "results", "state")}
+    assert system(**ONE, folder=project, **elsewhere).found("disk") == []
+    (found,) = system(**ONE, folder=project).found("disk")
+    assert "symbolic link" in found.fix
 
 
 def test_low_disk_space_is_reported(system, monkeypatch):

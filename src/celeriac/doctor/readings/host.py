@@ -13,7 +13,7 @@ import psutil
 
 from celeriac.plan import Plan
 from celeriac.plan.stores import stores_of
-from celeriac_probe.heartbeats import Heartbeat
+from celeriac_probe.heartbeats import Heartbeat, substitute_folders
 
 #: The options of `celery` that take a value and may precede the subcommand.
 _OPTIONS_WITH_VALUE = (
@@ -73,7 +73,11 @@ def read_disk_statuses(plan: Plan) -> list[DiskStatus]:
     for store in stores_of(plan):
         if store.folder is not None and (store.name != "broker" or store.url == plan.broker):
             contents.setdefault((plan.folder / store.folder).absolute(), []).append(store.name)
-    contents.setdefault(plan.state_folder.absolute(), []).append("heartbeats")
+    state_folder = plan.state_folder.absolute()
+    is_writable = not _read_disk_status(state_folder, ()).why
+    # Workers keep their heartbeats elsewhere if they cannot write here.
+    if is_writable or not substitute_folders(str(state_folder)):
+        contents.setdefault(state_folder, []).append("heartbeats")
     return [_read_disk_status(folder, tuple(holds)) for folder, holds in contents.items()]
 
 
@@ -122,7 +126,7 @@ def _proportional_memory(process: psutil.Process) -> int:
 
 
 def find_beat_processes(plan: Plan) -> list[BeatProcess]:
-    """Return the stock `celery beat` processes on this host that run the plan's app in the plan's directory."""
+    """Return the stock `celery beat` processes on this host that run the plan's app in the plan's project."""
     folder = plan.folder.absolute().resolve()
     found, parents = [], {}
     for process in psutil.process_iter():
@@ -135,7 +139,10 @@ def find_beat_processes(plan: Plan) -> list[BeatProcess]:
         except psutil.Error:
             continue  # It belongs to another user, or has exited.
         command = _arguments_from_celery_onward(arguments)
-        if (cwd == folder or folder in cwd.parents) and not _runs_other_app(command, plan):
+        is_inside = cwd == folder or folder in cwd.parents
+        # A project's commands run in its root, even if `adopt` has put the plan in `src`.
+        is_above = cwd == folder.parent and bool(plan.app and _option_value(command, "-A", "--app"))
+        if (is_inside or is_above) and not _runs_other_app(command, plan):
             scheduler = _option_value(command, "-S", "--scheduler")
             found.append(BeatProcess(pid=process.pid, command=" ".join(command), scheduler=scheduler))
     # The pool processes of `celery worker -B` have the command line of their parent.

@@ -285,7 +285,8 @@ def check_disk_space(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 at=disk.folder,
                 message=f"the {format_short_name_list(disk.holds)} cannot be stored here: {disk.why}",
-                fix="give this user write access, or move its files to another directory and specify that in the plan",
+                fix="give this user write access, or name another directory in the plan; in a read-only project, "
+                "mount a volume on this one, or make it a symbolic link to a writable directory",
                 facts=facts,
             )
         elif disk.free_bytes < _MIN_FREE_BYTES:
