@@ -192,7 +192,7 @@ def print_findings(report: DoctorReport) -> None:
                     each.id,
                     f"{each.cause.code} {each.cause.rule}",
                     each.title,
-                    card_of(each).count or None,
+                    card_of(each, ready=report.ready).count or None,
                 )
                 for each in report.incidents
             ],

@@ -16,7 +16,8 @@ from celeriac.control.acting import Actor
 from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor import Evidence, Finding, Incident, Remedy, Subject
-from celeriac.doctor.explaining.cards import Card, card_of, counted_finding
+from celeriac.doctor.examination import count_ready_calls
+from celeriac.doctor.explaining.cards import Card, backlog_of, card_of, counted_finding, may_be_backlog
 from celeriac.doctor.finding import CallQuery
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.plan.executors import executor_named
@@ -28,8 +29,6 @@ from celeriac.units import format_count
 #: The number of cards on the overview.
 MAX_CARDS = 12
 _DOCTOR_TIMEOUT_S = 0.5
-#: The kinds of finding that are about the calls that are waiting for a queue's workers.
-_BACKLOGS = ("wait", "slots", "capacity", "queue-late", "queue-stalled", "queue-flooded")
 #: A button does not show the warnings of the dead letters that it replays.
 _SKIP_WARNED = {"skip_warned": "true"}
 #: For each remedy: the permission, the route, the button's label and the question that confirms it.
@@ -165,9 +164,11 @@ def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Pr
     buttons = (*buttons_for(context, *finding.remedies), *replay_buttons(context, letters))
     # Adding slots replaces no command.
     has_buttons = any(actor.allows(each.permission) for each in buttons if each.permission != "scale")
-    card = card_of(incident, with_commands=not has_buttons)
-    if backlog := _current_backlog(context, incident):
-        card = replace(card, count=format_count(sum(backlog.values()), "ready call"))
+    ready = {}
+    if may_be_backlog(incident):  # The health checks are older than these counts.
+        ready = count_ready_calls(reads.read_queue_reports(context).value or ())
+    card = card_of(incident, with_commands=not has_buttons, ready=ready)
+    if backlog := backlog_of(incident, ready):
         calls = CallQuery(queue=max(backlog, key=backlog.__getitem__), state="ready")
     return Problem(
         title=finding.title or finding.at,
@@ -186,21 +187,6 @@ def _problem_of(context: ConsoleContext, actor: Actor, incident: Incident) -> Pr
         stops_keys=any(remedy.action == "skip" for remedy in finding.remedies),
         buttons=buttons,
     )
-
-
-def _current_backlog(context: ConsoleContext, incident: Incident) -> dict[str, int]:
-    """Return the number of ready calls in each queue of an incident that is about their backlog.
-
-    The history knows only the calls that a worker has received, and the checks are older than the counts.
-    """
-    cause = incident.cause
-    if cause.kind not in (*_BACKLOGS, "surge") or cause.is_tenant:
-        return {}
-    queues = reads.read_queue_reports(context).value or ()
-    backlog = {it.name: max(it.ready, it.runnable) for it in queues if it.name in cause.queues}
-    is_delaying = any(each.kind in _BACKLOGS for each in (cause, *incident.related))
-    least = 0 if is_delaying else cause.affected
-    return backlog if sum(backlog.values()) > least else {}
 
 
 def _links_of_fix(finding: Finding) -> dict[str, str]:

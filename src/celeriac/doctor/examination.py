@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 
 import msgspec
 from celery import Celery
 
+from celeriac.control.broker import QueueReport
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.control.storage.probing import first_line_of_error
+from celeriac.doctor.explaining.cards import may_be_backlog
 from celeriac.doctor.explaining.evidence import add_evidence
 from celeriac.doctor.finding import CallQuery, DoctorRule, Finding, RuleDisabled, format_url_without_secrets
 from celeriac.doctor.incidents import Incident, join_findings, short_digest
@@ -42,6 +45,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
         incidents: The same findings, joined by cause and ranked.
         disabled: The rules whose data the system does not collect.
         at: When the checks began, in epoch seconds.
+        ready: The number of ready calls in each queue, if an incident may be about a backlog.
     """
 
     findings: tuple[Finding, ...]
@@ -51,6 +55,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
     incidents: tuple[Incident, ...] = ()
     disabled: tuple[SkippedRule, ...] = ()
     at: float | None = None
+    ready: Public[dict[str, int]] = {}
 
     @property
     def is_healthy(self) -> bool:
@@ -114,17 +119,27 @@ def run_rules(
     incidents = add_evidence(snapshot, join_findings(plan, findings, mutes), within_s)
     joined = {(each.key, each.message): each for incident in incidents for each in incident.related}
     findings = [joined.get((each.key, each.message), each) for each in findings]
+    ready = {}
+    if any(map(may_be_backlog, incidents)):
+        with suppress(ReadingUnavailable):
+            ready = count_ready_calls(snapshot.queues.result())
     report = DoctorReport(
         findings=tuple(sorted(findings, key=lambda finding: finding.level != "trouble")),
         incidents=incidents,
         disabled=tuple(disabled),
         at=snapshot.now,
+        ready=ready,
         unjudged=tuple(unjudged),
         judged=len(applicable_rules) - len(unjudged) - len(disabled),
         took_s=round(time.monotonic() - began, 3),
     )
     snapshot.discard()
     return report
+
+
+def count_ready_calls(queues: Iterable[QueueReport]) -> dict[str, int]:
+    """Return the number of calls in each queue that are waiting only for a worker."""
+    return {queue.name: max(queue.ready, queue.runnable) for queue in queues}
 
 
 def find_outages(plan: Plan, load: Callable[[], Celery]) -> DoctorReport:

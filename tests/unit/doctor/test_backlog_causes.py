@@ -131,6 +131,13 @@ def test_rate_limits_are_read_from_the_replies_of_workers(system, monkeypatch):
     assert registered_tasks_by_worker(app, ["w"]) == {"w": {"a": "", "b": "6/m", "c": "0.5", "d": ""}}
 
 
+@pytest.mark.parametrize(("ready", "blocked", "has_advice"), [(50, 0, True), (0, 9, True), (0, 0, False)])
+def test_slots_are_advised_only_while_calls_are_waiting(ready, blocked, has_advice):
+    (found,) = diagnose({"slots": 1}, ready=ready, blocked=blocked, unacked=0)
+    assert bool(found.cause.remedies) == has_advice
+    assert found.cause.fix.startswith("no call is waiting") != has_advice
+
+
 def test_busy_workers_are_not_lost():
     assert [each.cause.signal for each in diagnose({"workers": 1}, live=["web-1@a", "web-2@a"])] == ["wait"]
 

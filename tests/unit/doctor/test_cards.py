@@ -29,7 +29,7 @@ from celeriac.doctor.readings.backlogs import Blocker
 from celeriac.doctor.rules import RULES
 from celeriac.observe.vitals import LongRun
 from celeriac.pending import PendingTask
-from celeriac.plan import Plan, Pool
+from celeriac.plan import Plan, Pool, Queue
 from celeriac.records.activity import Activity
 
 PLAN = Plan(name="shop", pools={"web": Pool(queues=("default",), concurrency=4)})
@@ -241,6 +241,15 @@ def test_long_fix_is_folded_and_not_lost():
 def test_card_counts_the_calls_of_its_cause_and_not_those_of_a_symptom():
     (incident,) = join_findings(PLAN, [change("failures"), replace(change("wait"), affected=245)], {})
     assert (incident.affected, card_of(incident).count) == (245, "about 28 failing calls")
+
+
+def test_terminal_counts_a_backlog_in_its_queue(system, capsys):
+    shop = system(queues={"default": Queue()}, pools=PLAN.pools)
+    for _ in range(3):
+        shop.send(TASK, "default")
+    rule = replace(DETECTOR, reads=(), judge=lambda _: iter([change("wait")]))
+    print_findings(run_rules(shop.plan, lambda: shop.app, rules=[rule], within_s=60))
+    assert "3 ready calls" in capsys.readouterr().out
 
 
 def test_terminal_and_notification_have_the_order_of_the_card(capsys):

@@ -6,7 +6,7 @@ Findings are written as clauses that are joined by semicolons. Here they become 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -21,6 +21,8 @@ Text = tuple[str, ...]
 #: The later sentences of a fix are folded if the title, the impact and the fix would have more words.
 MAX_WORDS = 50
 _MAX_CHARS, _MAX_KEY_CHARS, _MAX_ERROR_CHARS = 1000, 80, 120
+#: The kinds of finding that are about the calls that are waiting for a queue's workers.
+_BACKLOGS = ("wait", "slots", "capacity", "queue-late", "queue-stalled", "queue-flooded")
 #: A command is a whole text or follows a colon, and runs to the end of its clause.
 _COMMAND = r"""(?:^|(?<=: ))(?:celeriac|celery|timedatectl)(?: (?:'[^']*'|"'"|[^\s;,'(])+)+"""
 _SQL = r"\b(?:ALTER|COMMIT|GRANT|SELECT) [^;]+;(?: SELECT [^;]+;)?"
@@ -66,15 +68,22 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     evidence: tuple[Text, ...]
 
 
-def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
-    """Put an incident into words. A fix needs no commands where buttons replace them."""
+def card_of(
+    incident: Incident, *, with_commands: bool = True, ready: Mapping[str, int] | None = None
+) -> Card:
+    """Put an incident into words.
+
+    Args:
+        incident: The incident.
+        with_commands: False where buttons replace the commands of the fix.
+        ready: The number of ready calls in each queue, which replaces the estimated size of a backlog.
+    """
     cause = incident.cause
     title, impact = as_title(incident.title, cause.task), as_sentences(incident.impact)
     steps = _split(cause.fix if with_commands else cause.fix_without_commands, cause.task)
     shown = len(steps)
     while shown > 1 and sum(len(plain(it).split()) for it in (title, impact, *steps[:shown])) > MAX_WORDS:
         shown -= 1
-    counted = counted_finding(incident)
     is_named = cause.at.rpartition(" ")[2] in incident.title or (
         cause.subject and cause.subject.kind == "task"
     )
@@ -84,9 +93,7 @@ def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
         place=place,
         queue=_describe_queues(cause, f"{incident.title} {place}"),
         key=_describe_keys(cause),
-        count=("about " if counted.signal else "") + format_count(counted.affected, counted.unit)
-        if counted.affected
-        else "",
+        count=_describe_count(incident, ready or {}),
         error=_describe_error(incident),
         impact=impact,
         fix=_join(steps[:shown]),
@@ -96,6 +103,35 @@ def card_of(incident: Incident, *, with_commands: bool = True) -> Card:
             *(as_sentences(f"{it.source}: {it.text}", it.quoted_error) for it in incident.evidence),
         ),
     )
+
+
+def _describe_count(incident: Incident, ready: Mapping[str, int]) -> str:
+    if backlog := backlog_of(incident, ready):
+        return format_count(sum(backlog.values()), "ready call")
+    counted = counted_finding(incident)
+    if not counted.affected:
+        return ""
+    count = format_count(counted.affected, counted.unit)
+    return f"about {count}" if counted.signal else count
+
+
+def may_be_backlog(incident: Incident) -> bool:
+    """Return whether an incident's card needs the number of ready calls in its queues."""
+    return incident.cause.kind in (*_BACKLOGS, "surge") and not incident.cause.is_tenant
+
+
+def backlog_of(incident: Incident, ready: Mapping[str, int]) -> dict[str, int]:
+    """Return the part of `ready` for the queues of an incident, if the incident is about their backlog.
+
+    The detector cannot count a backlog, because the history knows only the calls that a worker has received.
+    """
+    if not may_be_backlog(incident):
+        return {}
+    cause = incident.cause
+    backlog = {queue: count for queue, count in ready.items() if queue in cause.queues}
+    is_delaying = any(each.kind in _BACKLOGS for each in (cause, *incident.related))
+    least = 0 if is_delaying else cause.affected
+    return backlog if sum(backlog.values()) > least else {}
 
 
 def _describe_queues(cause: Finding, said: str) -> str:

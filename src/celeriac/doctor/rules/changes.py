@@ -57,6 +57,9 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
             waiting = _waiting_calls(snapshot, change)
             finding = describe_change(explained, snapshot.now, waiting, idle)
             own = [queue for queue in queues if queue.name in change.queues]
+            if finding.signal == "wait" and own and all(map(_is_empty, own)):
+                fix = f"no call is waiting in its queue now; if they wait again, {finding.fix}"
+                finding = replace(finding, fix=fix, remedies=())
             was_flowing = change.signal in _INTERRUPTIONS and change.steady_s >= _STEADY_S
             if was_flowing and _is_interrupted(explained, own, waiting, snapshot.now):
                 finding = replace(finding, level="trouble")
@@ -65,6 +68,10 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
             if change.is_threshold:
                 finding = replace(finding, patience_s=PATIENCE_S)
             yield finding
+
+
+def _is_empty(queue: QueueReport) -> bool:
+    return queue.ready == 0 and queue.unacked == 0 and queue.blocked == 0
 
 
 def _require_recorder(plan: Plan, changes: Sequence[ExplainedChange], queues: Sequence[QueueReport]) -> None:
