@@ -40,6 +40,8 @@ READ_TIMEOUT_S = 5.0
 PAGE_TIMEOUT_S = 6.0
 #: A read that starts after the page's time is used up still gets this long, which is enough for a healthy store.
 _MIN_WAIT_S = 0.25
+#: All those waits end this long after the page's time, or a frozen store would make the request itself time out.
+_OVERTIME_S = 1.25
 #: The most messages that a page's search reads. Actions and commands are not limited.
 MAX_SEARCHED_MESSAGES = 100_000
 #: A read is reused for at least one second for each such number of messages that it has searched.
@@ -208,7 +210,7 @@ class ConsoleContext:
         previous = entry.previous
         if previous is not None and not entry.future.done() and previous.age_s <= stale_s:
             return ReadResult(previous.future.result())
-        remaining_s = max(_page_deadline.get() - time.monotonic(), _MIN_WAIT_S)
+        remaining_s = _allowed_wait_s()
         if not wait(
             [entry.future], min(READ_TIMEOUT_S if timeout_s is None else timeout_s, remaining_s)
         ).done:
@@ -276,6 +278,13 @@ class ConsoleContext:
         ):
             if name in self.__dict__:
                 getattr(self, name).close()
+
+
+def _allowed_wait_s() -> float:
+    """Return how long the current page may still wait for one read."""
+    remaining_s = _page_deadline.get() - time.monotonic()
+    overtime_s = min(_MIN_WAIT_S, remaining_s + _OVERTIME_S)
+    return max(remaining_s, overtime_s, 0.0)
 
 
 @contextmanager

@@ -1,11 +1,14 @@
 """The overview leads with outages, and its cards have the current counts and the actions that they advise."""
 
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from applications.console import keep, letter, made_in
 from celeriac.app import create_app
+from celeriac.console import context
+from celeriac.console.deadline import REQUEST_TIMEOUT_S
 from celeriac.control.acting import ROLES, Actor
 from celeriac.doctor import DoctorReport, Finding, Remedy
 from celeriac.doctor.incidents import join_findings
@@ -106,3 +109,28 @@ def test_card_of_dead_letters_names_their_error_on_one_line(tmp_path, client_of,
     assert eventually(errors) == [error]
     for path in ("/", "/tasks?state=dead", "/tasks/task-0001"):
         assert "acme\\n" not in client.get(path).text
+
+
+def test_reads_of_a_frozen_store_leave_time_to_show_the_page(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(context, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(context, "PAGE_TIMEOUT_S", 6.0)
+    with context.limit_page_read_time():
+        for _ in range(50):
+            clock.now += context._allowed_wait_s()
+    assert context.PAGE_TIMEOUT_S < clock.now < REQUEST_TIMEOUT_S - 1
+
+
+@pytest.mark.usefixtures("old_surge")
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_parts_that_fail_with_one_error_share_a_notice(console, monkeypatch, is_outage):
+    def refuse(*_):
+        raise ConnectionError("connection refused")
+
+    monkeypatch.setattr("celeriac.console.reads.live_workers", refuse)
+    monkeypatch.setattr("celeriac.console.reads.read_pauses_in_force", refuse)
+    if is_outage:
+        monkeypatch.setattr("celeriac.control.storage.probing.probe_plan_broker", refuse)
+    page = console().get("/").text
+    assert page.count("<b>Workers, limits:</b> ConnectionError: connection refused") == 1
+    assert ('<details id="troubles">' in page) == is_outage
