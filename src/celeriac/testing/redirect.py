@@ -9,6 +9,7 @@ from dataclasses import replace as replaced
 from pathlib import Path
 
 from celery import Celery
+from celery.worker import state
 from msgspec.structs import replace
 
 from celeriac.app.setup.flow import create_flow_control
@@ -104,7 +105,7 @@ def redirect_app_to_temporary_stores(
     app.set_current()
     app.set_default()
     disconnect_app(app)
-    forget_run_log(app)
+    _forget_earlier_tasks(app)
     try:
         yield plan
     finally:
@@ -119,4 +120,12 @@ def redirect_app_to_temporary_stores(
         install_payload_store(app, before.plan)
         set_default_and_current_apps(*saved_apps)
         disconnect_app(app)
-        forget_run_log(app)
+        _forget_earlier_tasks(app)
+
+
+def _forget_earlier_tasks(app: Celery) -> None:
+    forget_run_log(app)
+    # Celery keeps the ids of expired and revoked tasks for the whole process, and an occurrence of a schedule has the
+    # same id in every test.
+    state.revoked.clear()
+    state.revoked_stamps.clear()
