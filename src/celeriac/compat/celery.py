@@ -49,11 +49,13 @@ def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
 
 
 def has_user_created_app() -> bool:
-    """Return whether the program has created a Celery app, other than the fallback that Celery creates itself."""
+    """Return whether the program has created a Celery app, other than those of Celery and pytest-celery."""
     for app in default_and_current_apps():
-        if app is not None and not _is_celery_default_app(app):
+        if app is not None and not is_implicit_app(app):
             return True
-    return any(app.set_as_current for app in list(_state._get_active_apps()))
+    return any(
+        app.set_as_current and not is_pytest_celery_app(app) for app in list(_state._get_active_apps())
+    )
 
 
 def has_created_other_app(app: Celery) -> bool:
@@ -61,7 +63,16 @@ def has_created_other_app(app: Celery) -> bool:
     return any(other is not app and other.set_as_current for other in list(_state._get_active_apps()))
 
 
-def _is_celery_default_app(app: Any) -> bool:
+def is_pytest_celery_app(app: Celery) -> bool:
+    """Return whether this is the app that pytest-celery creates, and makes the current one, when pytest loads it."""
+    template = sys.modules.get("pytest_celery.vendors.worker.content.app")
+    return app is getattr(template, "app", None)
+
+
+def is_implicit_app(app: Celery) -> bool:
+    """Return whether this is Celery's unconfigured fallback or pytest-celery's app, and so not the program's own."""
+    if is_pytest_celery_app(app):
+        return True
     return (app.main, app.set_as_current) == ("default", False) and not app.conf.broker_url
 
 

@@ -164,3 +164,43 @@ def test_manage_py_test_uses_temporary_stores(request, project, database, proces
         assert "FAILED (errors=1)\nDestroying test database" in done.stderr, done.stderr
         assert "TEST-001" in done.stderr
     assert list(site.folder.glob(".celeriac/*.db")) == []
+
+
+#: pytest imports its plugins before pytest-django sets Django up.
+AFTER_PYTEST_CELERY = """\
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+if "early" in sys.argv:
+    os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+import pytest_celery.plugin
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+import django
+
+django.setup()
+from shop.tasks import send_mail
+
+assert send_mail.app.main == "mysite"
+assert send_mail.app.conf.task_annotations == {"other": {}}
+assert send_mail.delay_on_commit
+assert ThreadPoolExecutor().submit(lambda: send_mail.app).result() is send_mail.app
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("when_settings_are_named", ["early", "late"])
+def test_app_of_pytest_celery_is_not_taken_for_the_sites(project, when_settings_are_named):
+    site = make_site(project)
+    with (site.folder / "mysite" / "settings.py").open("a") as file:
+        file.write("CELERY_TASK_ANNOTATIONS = {'other': {}}\n")
+    done = site.run(sys.executable, "-c", AFTER_PYTEST_CELERY, when_settings_are_named)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_app_of_pytest_celery_does_not_keep_a_task_from_loading_the_plan(project):
+    code = "import celeriac, pytest_celery.plugin\n@celeriac.task\ndef work(): ...\nwork.app.celeriac.plan"
+    done = project().run(sys.executable, "-c", code)
+    assert done.returncode == 0, done.stderr

@@ -16,7 +16,7 @@ from celery import Celery
 from celery.local import Proxy
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.celery import default_and_current_apps, resolve_app_proxy
+from celeriac.compat.celery import default_and_current_apps, is_implicit_app, resolve_app_proxy
 from celeriac.compat.configuration import call_when_configured
 from celeriac.errors import AppError
 from celeriac.events import emit
@@ -139,8 +139,5 @@ def _set_default_app_if_unset(app: Celery) -> None:
     default, _ = default_and_current_apps()
     if default is not None and not isinstance(default, Celery):
         return  # Celery's `use_celery_app_trap` fixture has set an object that raises on any use.
-    is_implicit_default = default is None or (
-        (default.main, default.set_as_current) == ("default", False) and not default.conf.broker_url
-    )
-    if app.set_as_current and is_implicit_default:
+    if app.set_as_current and (default is None or is_implicit_app(default)):
         app.set_default()

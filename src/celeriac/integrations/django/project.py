@@ -16,7 +16,7 @@ from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 
 from celeriac.app import adopt, load_app
-from celeriac.compat.celery import default_and_current_apps
+from celeriac.compat.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.plan import Plan, check
@@ -68,8 +68,10 @@ def project_app() -> Celery:
 
 def _existing_celery_app() -> Celery | None:
     """Return the Celery app that the project has created so far, if any."""
-    default, current = default_and_current_apps()
-    return default or current
+    for app in default_and_current_apps():
+        if app is not None and not is_pytest_celery_app(app):
+            return app
+    return None
 
 
 def _create_celery_app(plan: Plan) -> Celery:
