@@ -39,7 +39,7 @@ class Schedule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     cron: A five-field cron expression, such as "0 9 * * mon-fri", or a shortcut such as "@daily".
     every: A fixed interval, aligned to the Unix epoch. For example, "5m" runs at :00, :05, :10 and so on.
     at: A single date and time, such as "2026-12-24T18:00". It is in `timezone`, unless it has an offset. In Python,
-        it can be a `datetime`.
+        it can be a `datetime`, which is rounded up to a whole second.
     sun: A solar event at `place`. Requires the `sun` extra.
     place: The latitude and longitude for `sun`, in degrees, such as "52.52, 13.40".
     timezone: The time zone for `cron` and `at`, such as "Europe/Berlin".
