@@ -36,8 +36,8 @@ def test_two_descriptions_of_one_breaker_contradict_each_other():
     assert codes(a=Policy(breaker=SMTP), b=Policy(breaker=Breaker(name="smtp", failures=2))) == ["PLAN-070"]
 
 
-@pytest.mark.parametrize("on", [(), ("ValueError",), ("builtins.ValueError", "no name")])
-def test_breaker_exceptions_need_a_dotted_name(on):
+@pytest.mark.parametrize("on", [(), ("SMTPException",), ("print",), ("builtins.ValueError", "no name")])
+def test_breaker_exceptions_are_built_in_or_have_a_dotted_name(on):
     assert codes(a=Policy(breaker=Breaker(name="smtp", on=on))) == ["PLAN-071"]
 
 

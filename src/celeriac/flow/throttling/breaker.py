@@ -377,7 +377,7 @@ def import_failure_classes(names: tuple[str, ...]) -> tuple[type[BaseException],
 
 def _import_exception_class(name: str) -> type[BaseException]:
     try:
-        found = symbol_by_name(name)
+        found = symbol_by_name(name if "." in name else f"builtins.{name}")
     except (ImportError, AttributeError, ValueError) as error:
         raise FlowError(
             "FLOW-003",

@@ -11,7 +11,7 @@ from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.plan.rules.addresses import has_shared_broker_but_local_coordination
 from celeriac.plan.rules.names import NAME
 from celeriac.plan.rules.priorities import warn_of_priorities_under_rates
-from celeriac.plan.rules.tasks import DOTTED_PATH
+from celeriac.plan.rules.tasks import is_exception_name
 from celeriac.plan.tables.tasks import Breaker, Policy, SharedLimit, Unique
 from celeriac.system.patterns import LazyPattern
 from celeriac.units import HIGHEST_COST, format_duration, parse_duration, parse_rate
@@ -79,11 +79,11 @@ def _check_breaker_name_and_exceptions(report: ProblemReport, path: PlanPath, br
             fix="list some exceptions, or remove `on` to count all of them",
         )
     for index, exception in enumerate(breaker.on):
-        if not DOTTED_PATH.match(exception):
+        if not is_exception_name(exception):
             report.add(
                 (*path, "on", index),
                 "PLAN-071",
-                f'"{truncate_text(exception)}" is not the dotted path of an exception class.',
+                f'"{truncate_text(exception)}" is neither a built-in exception nor a dotted path.',
                 fix='include its module, as in "smtplib.SMTPException"',
             )
 

@@ -94,7 +94,7 @@ def _check_retry_backoff_and_exceptions(report: ProblemReport, glob: str, retry:
             fix="list exception classes, or remove `on` to retry all exceptions",
         )
     for index, exception in enumerate(retry.on):
-        if not DOTTED_PATH.match(exception) and not _is_builtin_exception(exception):
+        if not is_exception_name(exception):
             report.add(
                 (*path, "on", index),
                 "PLAN-039",
@@ -104,7 +104,10 @@ def _check_retry_backoff_and_exceptions(report: ProblemReport, glob: str, retry:
             )
 
 
-def _is_builtin_exception(name: str) -> bool:
+def is_exception_name(name: str) -> bool:
+    """Return whether a name is that of a built-in exception or a dotted path. Nothing is imported."""
+    if DOTTED_PATH.match(name):
+        return True
     found = getattr(builtins, name, None)
     return isinstance(found, type) and issubclass(found, BaseException)
 

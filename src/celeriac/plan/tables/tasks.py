@@ -36,7 +36,7 @@ class Breaker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     failures: The number of failures within `window` that opens the breaker.
     window: The period over which failures are counted.
     cool_down: How long the breaker stays open before it allows one trial call.
-    on: The exception classes that count as failures, including their subclasses.
+    on: The exception classes that count as failures, including their subclasses. Name them as in `retry`.
     per_key: Whether each value of the task's `key` has a breaker of its own. By default, all keys share one breaker,
         and `celeriac check` asks you to choose.
     """
