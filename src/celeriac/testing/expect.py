@@ -34,11 +34,19 @@ class Expect(Generic[Entry]):
     """Assertions about the entries recorded so far.
 
     The `task` argument is a Celery task, a task name or a glob. Keyword arguments are compared with an entry's
-    fields after a JSON round trip, so `args=(1, 2)` matches `[1, 2]`. `exception` can be a class or a class name.
-    `within` is how many seconds to wait for a worker.
+    fields after a JSON round trip, so `args=(1, 2)` matches `[1, 2]`. `exception` is the exact class, not a base
+    class, or its name. `within` is how many seconds to wait for a worker.
     """
 
-    def __init__(self, verb: str, read: Callable[[], list[Entry]], within: float) -> None:
+    def __init__(
+        self,
+        verb: str,
+        read: Callable[[], list[Entry]],
+        within: float,
+        *,
+        describe_waits: Callable[[], str] | None = None,
+    ) -> None:
+        self._describe_waits = describe_waits
         self._verb = verb
         self._read = read
         self._within = within
@@ -90,6 +98,8 @@ class Expect(Generic[Entry]):
             lines.append(f"  {_format_entry_for_failure_message(entry)}{difference_note}")
         if len(entries) > _MAX_ENTRIES_SHOWN:
             lines.append(f"  … and {len(entries) - _MAX_ENTRIES_SHOWN} more")
+        if found < wanted and self._describe_waits is not None:
+            lines += ["unfinished tasks:", self._describe_waits()]
         return "\n".join(lines)
 
 
@@ -166,8 +176,15 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 class ExpectLetters(Expect[DeadLetter]):
     """Assertions about dead letters, which are listed oldest first."""
 
-    def __init__(self, letters: DeadLetterService, within: float, drain: Callable[[], None]) -> None:
-        super().__init__("dead-lettered", self._read_all_dead_letters, within)
+    def __init__(
+        self,
+        letters: DeadLetterService,
+        within: float,
+        drain: Callable[[], None],
+        *,
+        describe_waits: Callable[[], str] | None = None,
+    ) -> None:
+        super().__init__("dead-lettered", self._read_all_dead_letters, within, describe_waits=describe_waits)
         self._letters = letters
         self._drain = drain
 

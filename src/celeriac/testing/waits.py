@@ -20,11 +20,13 @@ def describe_pending_tasks(app: Celery, *, has_uncommitted: bool) -> str:
         tasks = pending.scan(
             TaskFilter(), None, limit=_MAX_SHOWN + 1, states=("ready", "scheduled", "blocked")
         ).tasks
-    lines = [f"{task.task}[{task.id}] {_describe(task)}." for task in tasks[:_MAX_SHOWN]]
+        # Only a lookup says which dead letter a task is waiting for.
+        shown = [pending.find(task.id).task or task for task in tasks[:_MAX_SHOWN]]
+    lines = [f"{task.task}[{task.id}] {_describe(task)}." for task in shown]
     if len(tasks) > _MAX_SHOWN:
         lines.append("More tasks are waiting.")
     if has_uncommitted:
-        lines.append("Calls were sent inside outbox(), and their transaction has not committed.")
+        lines.append("Calls were sent inside outbox(), and their transaction is open or was rolled back.")
     return "\n".join(f"  {line}" for line in lines or ["No task is waiting."])
 
 

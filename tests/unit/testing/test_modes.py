@@ -85,6 +85,13 @@ def test_inline_retries_pass_an_open_breaker(start):
     assert min(gaps(harness)) > HOUR * 0.99
 
 
+def test_breaker_counts_a_built_in_exception_by_its_short_name(start):
+    harness, work = start("manual", 'breaker = { name = "bank", failures = 1, on = ["OSError"] }', fail)
+    work.delay()
+    harness.run()
+    assert [breaker.state for breaker in Operator(harness.app).breakers()] == ["open"]
+
+
 def test_inline_task_skips_a_paused_limit_and_its_own_deferral(start):
     refusals = [NotNow("SHOP-001", "later", wait=HOUR)]
 
@@ -330,6 +337,24 @@ def test_wait_for_a_result_says_what_the_task_waits_for(start, impatient):
     result = work.delay(7)
     with pytest.raises(ResultTimeout, match=r"(?s)TEST-023.*work\[.*approval"):
         result.get()
+
+
+def test_wait_behind_a_failed_call_names_its_dead_letter(start, impatient):
+    harness, work = start(
+        "inline", 'key = "account"\nconcurrency = 1\nordered = true', lambda account: fail()
+    )
+    work.delay("ada")
+    with pytest.raises(TestingError, match="TEST-023") as raised:
+        work.delay("ada").get()
+    assert f"behind the dead letter {harness.letters.one().letter}" in str(raised.value)
+
+
+@pytest.mark.parametrize("kind", ["ran", "retried", "letters"])
+def test_missing_entry_is_explained_by_the_calls_that_have_not_run(start, kind):
+    harness, work = start("manual")
+    work.delay()
+    with pytest.raises(AssertionError, match=r'work\[.*is ready in the queue "default"'):
+        getattr(harness, kind).one(work)
 
 
 @pytest.mark.slow
