@@ -29,7 +29,7 @@ from celeriac.errors import TestingError
 from celeriac.flow import get_flow_control
 from celeriac.flow.waits.outcomes import TaskOutcomeRecorder
 from celeriac.message import TaskMessage
-from celeriac.message.attempt import is_repeat
+from celeriac.message.attempt import is_repeat, was_deferred
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, is_in_outbox_block
 from celeriac.runtime import attach_runtime, find_runtime, make_dead_letter_callback, runtime_of
 from celeriac.system.posix import IS_POSIX
@@ -102,6 +102,8 @@ class Simulation:
         #: For each task id, how many messages have led to it. `_round` is that of the running task.
         self._rounds: dict[str, int] = {}
         self._round = 0
+        #: For each task id, when it last came back from a deferral.
+        self._returned_at: dict[str, float] = {}
 
     def close(self) -> None:
         """Close all connections."""
@@ -298,6 +300,11 @@ class Simulation:
                 f"\n{self.describe_waits()}",
                 fix='let it end, or use the mode "manual" and advance(). If it does end later, raise max_rounds',
             )
+        if was_deferred(message.headers):
+            # Less than a microsecond of a wait is rounded to no delay, and would never pass on a stopped clock.
+            if self._returned_at.get(received.id) == time.time():
+                self._skip_to(time.time())
+            self._returned_at[received.id] = time.time()
         self._consumer.handle(message)
 
     def _release_due_tasks(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
@@ -376,6 +377,18 @@ def test_task_that_never_ends_fails_the_test(start, way):
     _, work = start("inline", work=endless, max_rounds=5)
     with pytest.raises(TasksNeverEnd, match="TEST-024 work has not come to an end"):
         work.delay()
+
+
+def test_wait_that_is_rounded_to_nothing_ends_although_the_clock_stands_still(start):
+    def wait():
+        if (left_s := paused_until - now()) > 0:
+            raise NotNow("SHOP-001", "later", wait=timedelta(seconds=left_s))
+
+    harness, work = start("manual", work=wait, max_rounds=10)
+    paused_until = math.nextafter(now(), math.inf)
+    work.delay()
+    harness.run()
+    harness.ran.one(work, state="SUCCESS")
 
 
 def test_advance_ends_a_task_that_polls_for_ever(start):
