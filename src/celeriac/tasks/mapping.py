@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from random import uniform
 from typing import Any
@@ -154,7 +155,9 @@ class _MapDelivery:
 
     def _name_failed_item(self, error: Exception) -> None:
         """Add the item to the traceback, which the dead letter keeps."""
-        if not isinstance(error, TaskPredicate):
+        if isinstance(error, TaskPredicate):
+            return
+        with suppress(AttributeError):  # It is frozen.
             error.add_note(f"The map has failed at {self._describe_item()}. The later items have not run.")
 
     def _describe_item(self) -> str:

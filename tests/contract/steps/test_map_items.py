@@ -159,6 +159,19 @@ def test_a_failed_item_is_signalled_once_and_named_in_the_dead_letter(shop):
     assert "item 2 of 3 (book with it[1])" in shop.letters.find(shop.letter()).traceback
 
 
+def test_an_error_that_takes_no_note_still_fails_its_map(shop):
+    class Frozen(Exception):
+        def add_note(self, note):
+            raise AttributeError("__notes__")
+
+    @shop.task
+    def book(seat):
+        raise Frozen(seat)
+
+    finish(shop, send(shop, book.map("a")))
+    assert shop.letters.find(shop.letter()).traceback.splitlines()[-1].endswith("Frozen('a')")
+
+
 def test_a_replay_starts_at_the_first_item_with_all_retries(shop):
     @shop.task(policy=Policy(retry=Retry(limit=1, backoff=timedelta())))
     def book(seat):
