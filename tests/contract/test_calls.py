@@ -287,6 +287,41 @@ def test_a_parent_does_not_wait_for_the_body_of_a_chord_that_still_has_a_dead_me
 
 
 @on_one_store
+@pytest.mark.parametrize(("replayed", "expected"), [({1}, "failed"), ({1, 2}, 3)])
+def test_a_call_that_returns_exceptions_waits_for_a_replayed_chord_only_if_its_body_will_run(
+    shop, total, monkeypatch, replayed, expected
+):
+    read_outcome = calls._CallStep._read_outcome
+    reads = []
+
+    def replay_and_read(*args):
+        if not reads:
+            assert len(waiting_letters(shop)) == 3
+            assert len(shop.letters.replay([letters[number] for number in replayed]).done) == len(replayed)
+        reads.append(args)
+        assert len(reads) < 5, "the parent is polling in its slot"
+        return read_outcome(*args)
+
+    letters = {}
+
+    @shop.task(bind=True)
+    def part(self, number):
+        letters[number] = wire.letter_id(self.request.id, 0)
+        return shop.fail_once(number)
+
+    @shop.task
+    def order():
+        parts = group(chord([part.s(1), part.s(2)], total.s()), part.s(3))
+        outcomes = call("parts", parts, return_exceptions=True)
+        return ["failed" if isinstance(outcome, Exception) else outcome for outcome in outcomes]
+
+    monkeypatch.setattr(calls._CallStep, "_read_outcome", replay_and_read)
+    result = order.delay()
+    shop.drain()
+    assert result.get(timeout=0) == [expected, "failed"]
+
+
+@on_one_store
 @pytest.mark.parametrize("is_sent", [True, False])
 def test_a_parent_fails_again_if_the_replay_of_its_child_does(shop, is_sent):
     @shop.task

@@ -273,15 +273,22 @@ class TaskDependencyTracker:
                 item.value.decode() if item else "" for item in self._context.store.load_documents(keys)
             )
 
-    def find_unfinished_child(self, children: wire.Children) -> wire.Children | None:
-        """Advance to the first child that has not ended, and can still run. Return None if there is none."""
+    def find_unfinished_child(
+        self, children: wire.Children, is_prevented: Callable[[int], bool] | None = None
+    ) -> wire.Children | None:
+        """Advance to the first child that has not ended, and can still run. Return None if there is none.
+
+        Args:
+            is_prevented: Whether a failure keeps the child at a position from running. By default, any failure may.
+        """
         has_failure = cache(partial(self._has_unsuccessful_child, children))
         while task_ids := children.ids(_CHUNK):
             for task_id, recorded in zip(task_ids, self.read_recorded_states(task_ids), strict=True):
                 if not recorded and not self._adopt_final_result_state(task_id):
                     # If only some dead members of a chord were replayed, its body will not run.
-                    is_after_chord = self._read_reopening(task_id) == _AFTER_CHORD
-                    if not (is_after_chord and has_failure()):
+                    if self._read_reopening(task_id) != _AFTER_CHORD:
+                        return children
+                    if not (is_prevented(children.position) if is_prevented else has_failure()):
                         return children
                 children = children._replace(position=children.position + 1)
         return None

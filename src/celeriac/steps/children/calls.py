@@ -155,6 +155,8 @@ class _CallStep:
         self._steps, self._mode, self._flow = steps, mode, steps.session.flow
         self._name, self._signature, self._timeout_s, self._waits = name, signature, timeout_s, waits
         self._gathers = gathers
+        #: Returns the workflow with a key, only to look up its structure.
+        self._unsent_workflow = cache(partial(_workflow_of, name, signature))
         self._digests = SignatureDigests(signature, cache(self._first_name_of))
         self._has_sent = self._has_read_reports = False
         message = steps.session.message
@@ -418,9 +420,11 @@ class _CallStep:
         wait, left = Wait(entry.name, until or math.inf), stored.children
         if self._held:
             wait.until = min(wait.until, steps.now() + max(steps.now() - entry.started_at, _DEADLOCK_CHECK_S))
+        # Any failure ends a call, unless it returns exceptions.
+        is_prevented = partial(self._is_prevented, stored) if self._gathers else None
         with steps.waits.waiting(wait), self._noting_timeout(entry, stored):
             while found := await steps.request(
-                self._mode, partial(self._flow.dependencies.find_unfinished_child, left)
+                self._mode, partial(self._flow.dependencies.find_unfinished_child, left, is_prevented)
             ):
                 wait.children = left = found
                 if self._held:
@@ -434,6 +438,13 @@ class _CallStep:
                         fix="catch celeriac.CallTimeout, or replay the task to let it wait again",
                     )
                 await steps.waits.suspend_when_idle(self._mode, steps.now() + LOOK_EVERY_S)
+
+    def _is_prevented(self, stored: Call, position: int) -> bool:
+        """Return whether the task at a position will not be sent, because one that it follows has not succeeded."""
+        key = stored.children.key
+        predecessors = self._unsent_workflow(key).predecessors(position)
+        ends = self._flow.dependencies.read_recorded_states([wire.child_id(key, it) for it in predecessors])
+        return any(state in states.PROPAGATE_STATES for state in ends)
 
     @contextmanager
     def _noting_timeout(self, entry: Entry, stored: Call) -> Iterator[None]:
@@ -471,8 +482,13 @@ class _CallStep:
                     "replay it together with this task."
                 )
             return error
-        if not all(ends.values()):
-            return None
+        for position, task_id in enumerate(ids):
+            if ends[task_id]:
+                continue
+            # If only some dead members of a chord were replayed, its body has no end.
+            if not self._is_prevented(stored, position):
+                return None
+            unsuccessful[task_id] = states.FAILURE
         positions = positions_in(layout)
         succeeded = [position for position in positions if ids[position] not in unsuccessful]
         values = dict(zip(succeeded, reports.read_values([ids[it] for it in succeeded]), strict=True))
@@ -488,7 +504,7 @@ class _CallStep:
             return {}
         ids = stored.children.ids()
         reports = self._reports()
-        workflow = _workflow_of(self._name, self._signature, stored.children.key)
+        workflow = self._unsent_workflow(stored.children.key)
         raised = reports.read_exceptions(
             [it for it, state in unsuccessful.items() if state == states.FAILURE]
         )
