@@ -60,7 +60,7 @@ APPLICATION_PYTEST = PIP_CONSTRAINT="$(dir $(PIP_CONSTRAINT))$(APPLICATION_ENV)/
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery slow-paths versions cluster containers timing coverage check check-macos newest bench soak release-check previous-release record-release docs package
+.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery slow-paths versions cluster containers timing coverage mutants check check-macos newest bench soak release-check previous-release record-release docs package
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -155,6 +155,11 @@ coverage: $(DEV) ## measure the branch coverage of the send path, the run path a
 	rm -rf build/coverage && mkdir -p build/coverage
 	$(BIN)/coverage run -m pytest -n $(JOBS) --dist worksteal $(or $(ARGS),$(COVERAGE_TESTS) -k "$(COVERAGE_VARIANTS)"); \
 		status=$$?; $(BIN)/coverage combine --quiet && $(BIN)/coverage report && exit $$status
+
+mutants: $(DEV) ## change a sample of conditions in the send and run paths, and list those that no test notices
+	scripts/install-servers quick
+	$(BIN)/python -m pip install --quiet --group mutants
+	PYTHONPATH=scripts $(BIN)/python -m mutation $(ARGS)
 
 check: $(DEV) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check $(FORMATTED)

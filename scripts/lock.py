@@ -15,7 +15,7 @@ HEAD = (
 
 
 def main() -> None:
-    wanted = ["--editable", ".", *(f"--group={group}" for group in ("dev", "examples", "docs", "coverage"))]
+    wanted = ["--editable", ".", *(f"--group={group}" for group in ("dev", "examples", "docs", "mutants"))]
     dry_run = ["install", "--quiet", "--dry-run", "--ignore-installed", "--report", "-", *wanted]
     resolved = subprocess.run(
         [sys.executable, "-m", "pip", *dry_run], cwd=ROOT, check=True, stdout=subprocess.PIPE
