@@ -28,6 +28,7 @@ BUILT_BY_US = {
     "Producers",
     "Publisher",
     "PublishRelay",
+    "RetryingProducer",
     "_EntrySender",
     "NonBlockingPassiveDeclare",
     "MultiprocessRotatingFileHandler",
