@@ -53,6 +53,7 @@ INTEGRATION_TESTS = (
 SELECTION = (
     *(f"tests/unit/{name}" for name in UNIT_TESTS),
     *(f"tests/contract/test_{name}.py" for name in CONTRACT_TESTS),
+    *("tests/contract/steps/test_map_items.py", "tests/contract/steps/test_step_waits.py"),
     *(f"tests/integration/publish/test_{name}.py" for name in INTEGRATION_TESTS),
     *("-m", "not slow"),
     *("-k", "not (cluster or rabbit or sqs or postgres)"),

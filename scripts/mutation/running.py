@@ -156,6 +156,7 @@ class Runner:
     ) -> None:
         # This process will be killed, so it cannot remove its own temporary files.
         os.environ["TMPDIR"] = tempfile.tempdir = folder
+        Path(folder).chmod(0o711)  # PostgreSQL runs as another user.
         if mutant is not None:
             replace_code(self._functions, mutant.path, mutant.path.read_text())
         # The parent of the last test stands in for a next one, which keeps the session's servers running.
