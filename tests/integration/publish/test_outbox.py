@@ -8,7 +8,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -414,6 +414,25 @@ def test_unreadable_row_is_quarantined(by_hand: None, database: str, engine: Eng
     assert (found.tasks, found.aside) == (0, 1)
     assert "cannot be read" in found.troubles[0]
     assert flush_outbox(app.celeriac.plan, app, aside=True) == 0
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 4])
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_quarantined_rows_are_found_on_every_page(
+    by_hand: None, database: str, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
+) -> None:
+    monkeypatch.setattr("celeriac.publish.outbox.store._PAGE_SIZE", 2)
+    app = _app(database, tmp_path)
+    with Session(engine) as session:
+        with celeriac.outbox(session):
+            for number in range(count + 1):
+                app.tasks["shop.add"].delay(number)
+        session.commit()
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE celeriac_outbox SET payload = :x"), {"x": b"{"})
+    assert flush_outbox(app.celeriac.plan, app) == 0
+    with closing(Store(app.celeriac.plan)) as store:
+        assert len(list(store.iter_quarantined_rows(before=count + 1))) == count
 
 
 def test_retries_bypass_the_outbox(by_hand: None, database: str, engine: Engine, tmp_path: Path) -> None:

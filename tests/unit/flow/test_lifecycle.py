@@ -370,6 +370,14 @@ def test_tasks_that_cannot_run_do_not_use_up_a_shared_limit(make: MakeShop, caus
     assert shop.work() == (["other"] if cause == "pause" else [0, "other"])
 
 
+@pytest.mark.parametrize("target", ["queue:default", "task:a"])
+def test_a_pause_reaches_other_processes(make: MakeShop, target: str) -> None:
+    operator, worker = make(), make()
+    PauseAndOverrideStore(operator.plan.name, operator.flow.store).pause(target)
+    worker.flow.overrides.refresh()
+    assert target in worker.flow.overrides.active_pauses()
+
+
 def test_blocked_tasks_count_against_max_length(make: MakeShop) -> None:
     shop = make(
         Policy(concurrency=1, queue="small"),
@@ -551,6 +559,14 @@ def test_a_move_keeps_outcomes_that_nothing_awaits_and_keeps_recording_them(make
     assert new.flow.overrides.outcomes_are_tracked
     dependent = new.b.apply_async(("second",), after=[first])
     assert new.work(dependent.ready) == ["second"]
+
+
+def test_a_move_leaves_no_timer_in_the_old_store(make_pair) -> None:
+    old, new = make_pair()
+    wait_for("paid", then=old.a.s("shipped"), timeout="3d")
+    move(old, new)
+    assert old.flow.context.permits.active_limit_names("", 10) == []
+    assert new.flow.context.permits.active_limit_names("", 10) != []
 
 
 def test_replaced_arguments_stay_outdated_after_a_move(make_pair) -> None:

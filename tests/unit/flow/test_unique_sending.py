@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from celery import group
+from celery import Task, group
 
 from celeriac import Debounce, Plan, Policy, Unique, create_app, send_many
 from celeriac.control.cancelling import cancel
@@ -71,6 +71,17 @@ def test_call_that_is_awaited_by_id_is_always_sent(app: Any) -> None:
     sync.apply_async((1,), task_id="own")
     sync.apply_async((1,), link=sync.si(3))
     assert len(take_all(app)) == 5
+
+
+@pytest.mark.parametrize("base", [None, Task], ids=["default base", "Celery's base"])
+@pytest.mark.parametrize("option", ["link", "link_error"])
+def test_either_kind_of_link_keeps_a_call_from_being_merged(app: Any, base: Any, option: str) -> None:
+    @app.task(shared=False, base=base and type("Own", (base,), {}), policy=Policy(unique=Unique()))
+    def export() -> None: ...
+
+    first = export.delay()
+    assert export.delay().id == first.id
+    assert export.apply_async(**{option: app.tasks["sync"].si()}).id != first.id
 
 
 def test_a_call_that_was_not_sent_leaves_no_claim(app: Any, monkeypatch: pytest.MonkeyPatch) -> None:

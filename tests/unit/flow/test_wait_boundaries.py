@@ -1,0 +1,76 @@
+"""What the store keeps for tasks that wait for other tasks and for events, and for how long."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+from celeriac import wait_for
+from celeriac.flow.waits.dependencies import task_outcome_document_key
+from celeriac.flow.waits.mailboxes import Report
+from celeriac.flow.waits.values import StoredValue, ValueCodec
+from celeriac.plan import Payloads, Security
+from celeriac.security.encryption import new_key
+
+DAY_S = timedelta(days=1).total_seconds()
+VALUE = StoredValue(b"1", "application/json", "utf-8", {})
+
+
+@pytest.mark.parametrize(
+    ("value", "keep_s", "kept_s"),
+    [(VALUE, 3 * DAY_S, 3 * DAY_S), (None, 3 * DAY_S, DAY_S), (None, 60, 60)],
+    ids=["value", "no value", "short keep_events"],
+)
+def test_a_report_without_a_value_is_kept_for_a_day_at_most(value, keep_s, kept_s):
+    assert Report("id", 100, value, keep_s=keep_s).expires_at == 100 + kept_s
+
+
+def test_outcomes_are_tracked_from_the_first_dependent_although_an_event_came_first(make_shop):
+    shop = make_shop()
+    wait_for("paid", then=shop.a.s("shipped"))
+    shop.flow.overrides.refresh()
+    assert not shop.flow.overrides.outcomes_are_tracked
+    shop.b.apply_async(("published",), after=["load"])
+    shop.flow.overrides.refresh()
+    assert shop.flow.overrides.outcomes_are_tracked
+
+
+@pytest.mark.parametrize("has_result", [False, True])
+def test_an_outcome_that_nothing_awaits_is_only_stored_if_its_task_has_no_result(make_shop, has_result):
+    shop = make_shop()
+    shop.b.apply_async(after=["load"])
+    shop.flow.overrides.refresh()
+    shop.flow.outcomes.record_outcomes_now(["other"], "SUCCESS", has_result=has_result)
+    assert (shop.flow.store.load_document(task_outcome_document_key("other")) is None) == has_result
+
+
+@pytest.mark.parametrize("ignored_by", [None, "call", "task"])
+def test_a_success_without_a_result_is_recorded_before_any_background_report(make_shop, ignored_by):
+    def load(): ...
+
+    shop = make_shop()
+    task = shop.task(load, ignore_result=ignored_by == "task")
+    shop.b.apply_async(after=["other"])
+    shop.flow.overrides.refresh()
+    result = task.apply_async(ignore_result=ignored_by == "call")
+    with patch.object(shop.flow.outcomes, "_start_reporting"):
+        shop.work()
+    is_recorded = shop.flow.store.load_document(task_outcome_document_key(result.id)) is not None
+    assert is_recorded == (ignored_by is not None)
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize(("size", "is_stored"), [(1024, False), (1025, True)])
+def test_a_value_over_the_threshold_goes_to_the_payload_store_and_stays_encrypted(
+    make_shop, tmp_path, size, is_stored, is_encrypted
+):
+    security = Security(encrypt=True, keys=new_key()) if is_encrypted else Security()
+    shop = make_shop(payloads=Payloads(store="store", over=1024), security=security)
+    codec = ValueCodec(shop.app, "a", "journal", "json", task_id="task")
+    text = "x" * (size - len('""'))
+    assert codec.decode(codec.encode(text, "step"), "step") == text
+    stored = b"".join(path.read_bytes() for path in (tmp_path / "store").rglob("*") if path.is_file())
+    assert (len(stored) >= size) == is_stored
+    assert (text.encode() in stored) == (is_stored and not is_encrypted)
