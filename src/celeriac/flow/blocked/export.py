@@ -184,10 +184,10 @@ def _copy_permit_reservations(source: FlowContext, target: FlowContext) -> list[
     for limit, capacity, *_ in occupied:
         kind = source.names.parse_permit_queue_name(limit)[0]
         name = target.names.prefix + limit.removeprefix(source.names.prefix)
-        requests = [
-            ConcurrencyPermitRequest(name, capacity, ticket, 0)
-            for ticket in source.permits.running_and_reserved_tickets(limit)
-        ]
+        tickets = source.permits.running_and_reserved_tickets(limit)
+        # Redis knows the capacity of a limit only once a task has been parked there.
+        room = max(capacity, len(tickets))
+        requests = [ConcurrencyPermitRequest(name, room, ticket, 0) for ticket in tickets]
         if kind != "equal":
             target.permits.reserve_permits(requests, reservation_ttl(kind))
     return [item.limit for item in occupied]
