@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock, patch
 from uuid import uuid4
 
 import pytest
@@ -247,6 +248,25 @@ def test_next_call_takes_the_claim_of_a_sender_that_died(tasks: Callable[[Duplic
     one = tasks(JOIN)
     assert one.ask("dead")[:3] == ("send", "dead", 0)
     assert one.ask("other", timeout_s=0.2)[:3] == ("send", "other", 0)
+
+
+def test_next_call_keeps_waiting_for_a_slow_sender(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
+    one = tasks(JOIN)
+    one.ask("slow")
+    pauses = []
+
+    def publish_in_third_pause(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 3:
+            one.arrive("slow", 0, 1)
+
+    with patch("celeriac.flow.merging.claims.time", Mock(monotonic=lambda: 0, sleep=publish_in_third_pause)):
+        assert one.ask("other")[:2] == ("join", "slow")
+
+
+def test_there_is_no_handoff_without_a_claim(tasks: Callable[[DuplicateCallRule], Tasks]) -> None:
+    one = tasks(AGAIN)
+    assert one.claims.wait_for_handoff(one.name) == b""
 
 
 def test_redelivery_publishes_the_held_call_of_a_dead_worker(

@@ -50,3 +50,9 @@ def test_a_shared_limit_is_only_declared_if_it_has_a_concurrency(make_shop):
     shop = make_shop(limits={"db": SharedLimit(concurrency=1), "api": SharedLimit(rate="1/s")})
     assert shop.flow.rules.is_limit_declared_in_plan("limit", "db")
     assert not shop.flow.rules.is_limit_declared_in_plan("limit", "api")
+
+
+def test_a_worker_announces_the_limits_of_its_tasks_and_no_others(make_shop):
+    shop = make_shop(Policy(concurrency=1), Policy(batch=Batch(size=2)))
+    assert {"a", "b"} <= set(shop.app.tasks)
+    assert shop.flow.rules.limit_names_of_registered_tasks() == {"task/a", "batch/b"}

@@ -219,6 +219,25 @@ def test_retry_of_a_json_call_can_pass_what_only_the_serializer_of_its_task_take
     assert shop.work() == [1, ROW]
 
 
+@pytest.mark.parametrize(
+    ("own", "has_new_arguments", "expected"),
+    [("json", False, "application/x-yaml"), ("json", True, "application/json"), ("pickle", False, PICKLE)],
+    ids=["same arguments", "new arguments", "pickle"],
+)
+def test_retry_uses_the_serializer_of_its_task_for_new_arguments_or_if_that_is_pickle(
+    make_shop: MakeShop, received: list[Received], own: str, has_new_arguments: bool, expected: str
+) -> None:
+    shop = make_shop(celery={"accept_content": ["json", "pickle", "yaml"]})
+
+    def waits(self: Any, number: int) -> None:
+        if not self.request.retries:
+            raise self.retry(args=[2] if has_new_arguments else None, countdown=0)
+
+    shop.task(waits, bind=True, serializer=own).apply_async((1,), serializer="yaml")
+    shop.work()
+    assert [message.content_type for message in received] == ["application/x-yaml", expected]
+
+
 def test_replay_keeps_the_body_the_serializer_and_the_compression(
     make_shop: MakeShop, security: Security, received: list[Received]
 ) -> None:
