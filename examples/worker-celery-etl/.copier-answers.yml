@@ -1,5 +1,5 @@
 # What this project was generated from; `celeriac new --update` reads it. Edits here are lost.
-_commit: "v0.6.0"
+_commit: "v0.7.0"
 _src_path: "celeriac"
 name: "worker-celery-etl"
 template: "etl"
