@@ -3,7 +3,7 @@
 #   make test JOBS=0               run one test at a time, in one process
 #   make bench ARGS="--rounds 5"   run more benchmark rounds
 #   make PYTHON=python3.13 test    use another Python (3.11 or newer)
-#   make examples CELERY=5.7       use another Celery for the examples or the applications
+#   make test CELERY=5.6           use another Celery for the tests, the examples or the applications
 #   make UV=uv test                install the development dependencies with uv
 
 PYTHON ?= python3
@@ -12,7 +12,6 @@ ARGS ?=
 JOBS ?= 3
 VENV := .venv
 BIN := $(VENV)/bin
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
 # Marker files. An environment is updated whenever pyproject.toml or the lock file changes.
 INSTALLED := $(VENV)/.installed
 DEV := $(VENV)/.dev-installed
@@ -55,6 +54,14 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 UV_INSTALL = $(UV) pip install --python $(VENV) --compile-bytecode --constraints constraints.txt --build-constraints constraints.txt
 # The environments that these tests create get the same versions.
 APPLICATION_PYTEST = PIP_CONSTRAINT="$(dir $(PIP_CONSTRAINT))$(APPLICATION_ENV)/constraints.txt" $(APPLICATION_ENV)/bin/python -m pytest
+# The quick and the long tests use the locked Celery, unless the command line names another.
+ifeq ($(origin CELERY),command line)
+TEST_ENV := $(APPLICATION_ENV)/.installed
+PYTEST = $(APPLICATION_PYTEST) -n $(JOBS) --dist worksteal
+else
+TEST_ENV := $(DEV)
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
+endif
 
 # If this were set, every process that a test starts would have to compile Celeriac again.
 export PYTHONDONTWRITEBYTECODE :=
@@ -76,7 +83,7 @@ up: $(INSTALLED) ## run the demo's workers in the foreground until Ctrl-C
 test: ## run the quick unit and contract tests
 	@echo "These tests start their own Redis, PostgreSQL and RabbitMQ. Missing ones are installed with apt-get, if possible."
 	@scripts/install-servers quick
-	@$(MAKE) --no-print-directory --silent $(DEV)
+	@$(MAKE) --no-print-directory --silent $(TEST_ENV)
 	$(PYTEST) --stage quick -o "testpaths=tests/released tests/unit tests/contract" $(ARGS)
 
 test-all: test-integration ## run all other tests, as CI does
@@ -85,7 +92,7 @@ test-all: test-integration ## run all other tests, as CI does
 # The directories with the longest tests come first, so that no long test runs alone at the end.
 # These tests wait more than the quick ones, so it takes four to fill two cores.
 test-integration: JOBS = 4
-test-integration: $(DEV) ## run the tests that use real workers or take seconds, and the combination and network tests
+test-integration: $(TEST_ENV) ## run the tests that use real workers or take seconds, and the combination and network tests
 	scripts/install-servers
 	$(PYTEST) --stage long -o "testpaths=$(addprefix tests/,network combination soak released acceptance integration contract unit)" $(ARGS)
 

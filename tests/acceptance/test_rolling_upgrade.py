@@ -19,13 +19,14 @@ from servers.redis_server import running_redis
 from support.archives import extract
 from support.waiting import eventually
 
-#: The last commits of 0.5, 0.4, 0.3, 0.2 and 0.1.
-PREVIOUS_RELEASE = "9b4f9011"
+#: The last commits of 0.6, 0.5, 0.4, 0.3, 0.2 and 0.1.
+PREVIOUS_RELEASE = "faba22ef"
+FIFTH_RELEASE = "9b4f9011"
 FOURTH_RELEASE = "39c51df0"
 THIRD_RELEASE = "8c7048f5"
 SECOND_RELEASE = "793cd117"
 FIRST_RELEASE = "3abea960"
-#: The last commit of 0.6, which is the last release that does not note an ordered call's end under its ticket.
+#: The last release that does not note an ordered call's end under its ticket.
 SIXTH_RELEASE = "faba22ef"
 #: A build between 0.4 and 0.5. It is the last that does not name calls.
 UNNAMED_BUILD = "533ec291"
@@ -211,7 +212,9 @@ def store_urls(request, broker: str, redis_url: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("previous_source", "broker"),
     [
-        *itertools.product((PREVIOUS_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE, FIRST_RELEASE), BROKERS),
+        *itertools.product(
+            (PREVIOUS_RELEASE, FIFTH_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE, FIRST_RELEASE), BROKERS
+        ),
         *itertools.product((THIRD_RELEASE, SECOND_RELEASE, OLDEST_BUILD), ("redis", "sqlite")),
     ],
     indirect=["previous_source"],
@@ -314,7 +317,9 @@ for name in ("old", "new"):
 @pytest.mark.full(except_for=[f"{PREVIOUS_RELEASE}-sqlite-old-new"])
 @pytest.mark.parametrize(("before", "after"), [("old", "new"), ("new", "old")])
 @pytest.mark.parametrize("broker", BROKERS)
-@pytest.mark.parametrize("previous_source", [PREVIOUS_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE], indirect=True)
+@pytest.mark.parametrize(
+    "previous_source", [PREVIOUS_RELEASE, FIFTH_RELEASE, UNNAMED_BUILD, FOURTH_RELEASE], indirect=True
+)
 def test_releases_continue_the_checkpoints_of_each_other(
     request, project, previous_source, tmp_path, broker, before, after
 ):

@@ -65,7 +65,7 @@ def select_cells(broker: str, executor: str, release: str | None = None) -> list
     for column in COLUMNS:
         if column.executor != executor or broker in column.not_on:
             continue
-        if release is not None and column.name in table.NEW_COLUMNS:
+        if release is not None and column.name in table.NEW_COLUMNS[release]:
             continue
         for way in WAYS:
             cells.append(Cell(way, column, table.expected_outcome(way.name, column.name, release, broker)))

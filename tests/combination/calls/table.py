@@ -251,12 +251,16 @@ EXEMPTIONS = {
 }
 
 #: The earlier releases on which `make previous-release` observes the table, by commit.
-RELEASES = {"533ec291": "533ec291", "0.5.0": "1414835c"}
-#: The columns whose keys those releases do not have.
-NEW_COLUMNS = ("key_position", "per_key")
+RELEASES = {"533ec291": "533ec291", "0.5.0": "1414835c", "0.6.0": "faba22ef"}
+#: The columns whose keys each of those releases does not have.
+NEW_COLUMNS = {
+    "533ec291": ("key_position", "per_key"),
+    "0.5.0": ("key_position", "per_key"),
+    "0.6.0": ("per_key",),
+}
 _SENT_AS_GROUP = "Celery sent an errback as a member of a group, although nothing waits for that group."
 _DERIVED_ID = "The id that a link is given looked like the caller's choice."
-#: The cells that were wrong in both of them.
+#: The cells that were wrong in the first two.
 _WRONG_UNTIL_0_6 = (
     Cells(
         ("errback",),
