@@ -19,7 +19,7 @@ from celeriac.control.actions.rescheduling import reschedule
 from celeriac.control.actions.skipping import read_held_keys
 from celeriac.control.explaining.verdict import describe_blocked_task
 from celeriac.control.policies import pausing
-from celeriac.coordination.permits import ConcurrencyPermitRequest, LimitDueForSweep
+from celeriac.coordination.permits import ORDERED_RUN, ConcurrencyPermitRequest, LimitDueForSweep
 from celeriac.deadletters import CallEdit
 from celeriac.deadletters.ordering import held_keys_chore
 from celeriac.doctor.readings.snapshot import SystemSnapshot
@@ -226,6 +226,28 @@ def test_a_policy_in_code_that_cannot_be_ordered_is_refused(open_ledger):
     ledger.task(lambda: None, policy=Policy(concurrency=2, ordered=True))
     with pytest.raises(AppError, match="concurrency = 1"):
         apply_policies_to_all_tasks(ledger.app)
+
+
+@every_route
+def test_an_ordered_key_waits_for_the_redelivery_of_a_call_whose_worker_has_died(open_ledger):
+    ledger = open_ledger(**ORDERED)
+    ledger.send("a1 a2")
+    message = ledger.fetch()
+    limit, permits = "shop/task/shop.*=a", ledger.flow.context.permits
+    [ticket] = permits.running_and_reserved_tickets(limit)
+    request = ConcurrencyPermitRequest(limit, 1, ticket, 0)
+    assert permits.acquire(request, f"host:1:run{ORDERED_RUN}", timedelta(milliseconds=2)).permit
+
+    def has_expired() -> bool:
+        permits.release_next_parked_tasks(limit)
+        return [holder.state for holder in permits.read_holders([limit])[limit]] != ["running"]
+
+    eventually(has_expired)
+    ledger.flow.sweeper.sweep_due_limits()
+    ledger.send("a3 b1")
+    assert ledger.run() == "b1"
+    message.requeue()
+    assert ledger.run() == "a1 a2 a3"
 
 
 @every_route

@@ -205,6 +205,15 @@ def test_count_groups_tasks_by_queue(subject: Subject) -> None:
     assert {count.state for count in subject.store.count()} <= set(subject.store.states)
 
 
+@pytest.mark.parametrize(
+    "subject", ["sqlite", "spool", "outbox-sqlite", "fallback", "blocked-sqlite"], indirect=True
+)
+def test_total_count_includes_each_kind_of_store(subject: Subject) -> None:
+    subject.send()
+    with PendingTasks.of(subject.app) as pending:
+        assert pending.count().total() == 1
+
+
 @searchable
 def test_find_describes_the_task(subject: Subject) -> None:
     before = time.time()

@@ -191,6 +191,14 @@ def test_a_success_is_not_overwritten_by_a_redelivery(backend: Any) -> None:
         assert backend.get_task_meta("t", cache=False)["result"] == "done"
 
 
+def test_a_success_is_not_overwritten_by_a_copy_a_retry_a_replay_or_a_client(backend: Any) -> None:
+    backend.store_result("t", "done", "SUCCESS", request=a_run("t"))
+    for request in (a_run("t"), a_run("t", retries=1), a_run("t", replay=1), None):
+        for state in ("STARTED", "RETRY", "FAILURE", "REVOKED", "SUCCESS"):
+            backend.store_result("t", {}, state, request=request)
+            assert backend.get_task_meta("t", cache=False)["result"] == "done"
+
+
 @pytest.mark.parametrize("late", ["STARTED", "RETRY", "FAILURE", "SUCCESS"])
 def test_write_from_an_earlier_delivery_is_rejected(
     backend: Any, late: str, caplog: pytest.LogCaptureFixture

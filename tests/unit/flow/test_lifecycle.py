@@ -26,6 +26,7 @@ from kombu.exceptions import EncodeError
 
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Batch, Breaker, Debounce, Policy, Unique, send_many, tell, wait_for
+from celeriac.app.deployment.expiring_state import copy_expiring_state
 from celeriac.app.pending import PendingTasks, predecessors
 from celeriac.control.actions.rescheduling import reschedule, rewrite_delayed_task
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
@@ -106,6 +107,17 @@ def test_a_removed_limit_releases_its_whole_backlog_in_one_sweep(make: MakeShop)
     after = make()
     after.flow.sweeper.sweep_due_limits()
     assert len(take_all(after.app)) == 10
+
+
+def test_the_tasks_of_a_renamed_limit_run_under_its_new_name(make: MakeShop) -> None:
+    before = make(Policy(limit="old"), limits={"old": SharedLimit(concurrency=1)})
+    ids = [before.a.delay(number).id for number in range(3)]
+    # The first task keeps its reservation, so only the sweep can release the others.
+    assert before.take_queued() == ids[:1]
+    after = make(Policy(limit="new"), limits={"new": SharedLimit(concurrency=1)})
+    after.flow.sweeper.sweep_due_limits()
+    assert after.blocked() == ids[2:]
+    assert after.work() == [1, 2]
 
 
 def test_a_limit_stays_while_a_worker_of_the_old_plan_is_alive(make: MakeShop) -> None:
@@ -637,6 +649,26 @@ def test_move_preserves_order_with_a_concurrency_of_one(make_pair) -> None:
             old.a.delay(number)
         move(old, new)
         assert new.work() == list(range(numbers.stop))
+
+
+def test_moved_tasks_keep_their_concurrency_limit(make_pair) -> None:
+    old, new = make_pair(Policy(concurrency=2))
+    ids = [old.a.delay(number).id for number in range(5)]
+    move(old, new)
+    assert new.blocked() == ids[2:]
+    assert new.take_queued() == ids[:2]
+
+
+def test_a_start_before_a_move_counts_against_the_rate_after_it(make_pair) -> None:
+    old, new = make_pair(Policy(rate="1/h"))
+    old.a.delay("first")
+    assert old.work() == ["first"]
+    old.a.delay("second")
+    copy_expiring_state(old.flow.context, new.flow.context)
+    move(old, new)
+    assert new.work() == []
+    with closing(PendingTasks(new.plan, lambda: new.app)) as pending:
+        assert pending.count().total(state="blocked") == 1
 
 
 def test_a_move_waits_for_limited_tasks_and_keeps_old_workers_from_starting_more(

@@ -76,6 +76,15 @@ def test_a_unique_call_runs_although_its_claim_could_not_be_written(
     assert shop.work() == ["first", "second"]
 
 
+def test_a_duplicate_that_is_sent_in_an_outage_is_not_merged(make_shop: MakeShop) -> None:
+    shop = make_shop(UNIQUE)
+    first = shop.a.delay("first")
+    with failing(UniquenessClaimStore, "request_claim", OUTAGE):
+        second = shop.a.delay("second")
+    assert second.id != first.id
+    assert shop.work(second.ready) == ["first", "second"]
+
+
 def test_a_duplicate_that_its_claim_could_not_hold_still_runs(make_shop: MakeShop) -> None:
     shop = make_shop(AGAIN)
     shop.a.delay("first")
@@ -134,6 +143,32 @@ def test_a_bounded_queue_takes_tasks_while_its_blocked_ones_cannot_be_counted(ma
         shop.b.delay("plain")
         shop.a.delay("limited")
     assert shop.work() == ["first", "plain", "limited"]
+
+
+def test_a_task_whose_permit_cannot_be_acquired_waits_for_the_store(
+    make_shop: MakeShop, skip_minutes: SkipMinutes
+) -> None:
+    shop = make_shop(ONE_AT_A_TIME)
+    result = shop.a.delay("only")
+    with failing(SqlPermitStore, "acquire", OUTAGE):
+        assert shop.work() == []
+    skip_minutes(shop, 1)
+    assert shop.work(result.ready) == ["only"]
+
+
+@pytest.mark.parametrize("on_conflict", ["replace", "again"])
+def test_an_older_call_does_not_run_for_a_day_after_a_newer_one(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, on_conflict: str
+) -> None:
+    shop = make_shop(Policy(key="key", unique=Unique(on_conflict=on_conflict)))
+    # The outage keeps the newer call from being merged with this one.
+    with failing(UniquenessClaimStore, "request_claim", OUTAGE):
+        older = shop.a.apply_async(("older",), countdown=23 * 3600)
+    newer = shop.a.delay("newer")
+    assert shop.work(newer.ready) == ["newer"]
+    skip_minutes(shop, 23.5 * 60)
+    assert shop.work(older.ready) == ["newer"]
+    assert older.state == "REVOKED"
 
 
 def test_a_task_whose_uniqueness_cannot_be_checked_is_deferred(

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -134,6 +135,26 @@ def test_nothing_accepted_is_lost_when_senders_and_workers_are_killed(
         record_property(name, figure)
     # Each kill may repeat what was running, and what had ended within the last unwritten moment.
     assert twice <= 60 * kills
+
+
+@pytest.mark.parametrize("died_after_s", [0.1, 5.9])
+def test_task_of_an_exited_process_is_requeued_within_about_a_second(
+    tmp_path: Path, virtual_time: Any, died_after_s: float
+) -> None:
+    url = f"sqlite:///{tmp_path}/broker.db"
+    with Connection(url) as dying, Connection(url) as surviving:
+        dying.Producer().publish("task", routing_key="jobs", declare=[JOBS])
+        assert JOBS(dying.default_channel).get() is not None
+        jobs = JOBS(surviving.default_channel)
+        assert jobs.get() is None
+        virtual_time.advance(died_after_s)
+        assert jobs.get() is None
+        # With another process id, the consumer appears to have exited, because no other process locks its page.
+        consumer_id = dying.default_channel.lease.number
+        with closing(sqlite3.connect(tmp_path / "broker.db")) as db, db:
+            db.execute("UPDATE consumers SET pid = pid + 1 WHERE id = ?", (consumer_id,))
+        virtual_time.advance(1.5)
+        assert jobs.get().payload == "task"
 
 
 @pytest.mark.full
