@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
-  "Dockerfile": 1b737e844ace7d51d56501e1e90444155150dacb
+  "Dockerfile": 6edea28f4f1dafa98bdf51effd0777f7e1ac52bd
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": c9a9d15b13ee904d55d614c2b5f6d3d324aacc57
   "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
