@@ -99,6 +99,30 @@ def store_held_tasks():
     wait_until(lambda: not any(it.ready + it.delayed for it in operator.queues() if it.name == "default"))
 
 
+def store_open_breaker():
+    finish(tasks.guarded.delay("ann", None))
+    expected["letters"] += 1
+    send(tasks.guarded, "ann", 0, is_held=True)
+    expected["release"].append(["breakers", "--reset", "hooks", "--key", "ann"])
+    # Another key's call runs, by which time the worker has also received the held one.
+    finish(tasks.guarded.delay("ben", 0))
+
+
+def store_waiting_errback():
+    held = tasks.serial.si("suspended", 9)
+    follower = tasks.plain.si("undo", 0)
+    expect(held.freeze(), "serial suspended 9", "serial suspended 9", is_held=True)
+    expect(follower.freeze(), "plain undo 0", "plain undo 0")
+    finish(tasks.plain.apply_async(("undone", None), link_error=[held, follower]))
+    expected["letters"] += 1
+
+
+def store_deferred_map():
+    lines = ["paced ann 0", "paced ann 1"]
+    expect(tasks.paced.starmap([("ann", 0), ("ann", 1)]).delay(), lines[1], lines)
+    wait_until(lambda: lines[0] in Path("ran.txt").read_text().splitlines())
+
+
 def store_queued_tasks():
     waiting = [send(tasks.plain, "queued", number, queue="unread", priority=number) for number in range(10)]
     expected["waiting"] = [result.id for result in waiting]
@@ -156,7 +180,8 @@ def store_outbox_tasks():
 
 STAGES = {
     "running": [store_finished_tasks, store_discarded_call, store_unstored_outcome, store_started_tasks],
-    "paused": [store_held_tasks],
+    # The errback and the map wait for only a minute, so they come just before the workers stop.
+    "paused": [store_held_tasks, store_open_breaker, store_waiting_errback, store_deferred_map],
     "stopped": [
         store_queued_tasks,
         store_limited_tasks,

@@ -27,6 +27,7 @@ def define(name):
 plain, paused, serial, ordered = map(define, ("plain", "paused", "serial", "ordered"))
 limited, fair, metered, debounced = map(define, ("limited", "fair", "metered", "debounced"))
 once, joined, replaced, again = map(define, ("once", "joined", "replaced", "again"))
+guarded, paced = map(define, ("guarded", "paced"))
 
 
 @shared_task
