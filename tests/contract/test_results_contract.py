@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
+import celery
 import psycopg
 import pytest
 from celery import Celery, chain, chord, group
@@ -123,12 +124,19 @@ def left_in(backend: Any) -> int:
     return len(backend.client.keys(backend.task_keyprefix.removesuffix(b"celery-task-meta-") + b"*"))
 
 
+def has_stored_result(backend: Any, task_id: str) -> bool:
+    # Celery's own backends, from which that for Redis derives, have this method since 5.7.
+    if hasattr(backend, "task_result_exists"):
+        return backend.task_result_exists(task_id)
+    return backend.get(backend.get_key_for_task(task_id)) is not None
+
+
 # -- states
 
 
 def test_an_unknown_task_is_pending(backend: Any) -> None:
     assert backend.get_state("nobody") == "PENDING"
-    assert not backend.task_result_exists("nobody")
+    assert not has_stored_result(backend, "nobody")
 
 
 @pytest.mark.parametrize("value", [1, "text", None, [1, {"a": [None, 1.5]}], "ü" * 5000])
@@ -136,7 +144,7 @@ def test_stored_value_round_trips(backend: Any, value: Any) -> None:
     backend.store_result("t", value, "SUCCESS")
     assert backend.get_result("t") == value
     assert backend.get_state("t") == "SUCCESS"
-    assert backend.task_result_exists("t")
+    assert has_stored_result(backend, "t")
 
 
 def test_failure_round_trips_with_its_exception_and_traceback(app: Celery, backend: Any) -> None:
@@ -171,7 +179,7 @@ def test_a_forgotten_result_is_gone(app: Celery, backend: Any) -> None:
 
 def test_ignored_result_is_not_stored(backend: Any) -> None:
     backend.mark_as_done("t", 1, request=a_run("t", ignore_result=True))
-    assert not backend.task_result_exists("t")
+    assert not has_stored_result(backend, "t")
 
 
 def test_a_pickled_backend_reaches_the_same_results(app: Celery, backend: Any) -> None:
@@ -420,7 +428,8 @@ def test_task_compression_overrides_the_app_setting(app: Celery, backend: Any) -
     assert sizes["errback"] > 10_000
     app.conf.result_compression = "gzip"
     packing = app._get_backend()
-    assert len(packing.kept("t", value, "SUCCESS", None, a_run("t", task="errback")).payload) < 500
+    size = len(packing.kept("t", value, "SUCCESS", None, a_run("t", task="errback")).payload)
+    assert (size < 500) == (celery.VERSION >= (5, 7))
     assert len(packing.kept("t", value, "SUCCESS", None, a_run("t", task="total")).payload) > 10_000
 
 
@@ -641,7 +650,7 @@ def test_ignored_parts_still_reach_the_body(three: Any, sent: Any, backend: Any)
         three(index, index, ignore_result=True)
     (body,) = sent()
     assert _argument(body) == [0, 1, 2]
-    assert not backend.task_result_exists("part0")
+    assert not has_stored_result(backend, "part0")
 
 
 def test_parts_may_return_before_the_last_one_is_sent(backend: Any, sent: Any, app: Celery) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import celery
 import pytest
 
 from released import python_names, surface
@@ -16,6 +17,9 @@ def breaks_by_release(find_breaks, file_name, current):
     }
 
 
+@pytest.mark.skipif(
+    celery.VERSION < (5, 7), reason="the recorded classes include what they inherit from Celery 5.7"
+)
 def test_python_names_are_kept(tmp_path):
     current = python_names.read_python_names(tmp_path)
     assert breaks_by_release(python_names.find_breaks, "public.json", current) == {}

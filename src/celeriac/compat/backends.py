@@ -25,6 +25,8 @@ from celeriac.compat.source_digests import is_fast_path_enabled
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
+#: Whether `result_compression` applies. Celery 5.6 ignores it, and its clients could not read such results.
+HAS_RESULT_COMPRESSION = hasattr(stock.Backend, "supports_result_compression")
 
 
 def compress_result(payload: Any, method: str) -> bytes:

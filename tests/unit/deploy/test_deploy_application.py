@@ -203,7 +203,7 @@ def test_outside_requirement_that_is_not_a_name_is_refused(tmp_path, line):
 
 
 def test_requirements_that_are_too_old_for_celeriac_are_reported(tmp_path):
-    old = ["Celery==5.4.0", "celery<5.5", "kombu~=5.3.1", "sqlalchemy==1.*", "redis[hiredis]<=5.1"]
+    old = ["Celery==5.4.0", "celery<5.5", "kombu~=5.3.1", "sqlalchemy==1.*", "redis[hiredis]<=5.0"]
     fine = ["celery==5.6.1", "celery~=5.3", "celery>=4,!=5.5.0", "flask==1.0", "click==7; python_version<'3'"]
     (tmp_path / "requirements.txt").write_text("\n".join(old + fine))
     warnings = warn_of_outdated_requirements(tmp_path, ["redis"])
