@@ -41,6 +41,8 @@ NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length"}
 NOT_IN_MODE = {"manual": NOT_WITHOUT_WORKER, "inline": {*NOT_WITHOUT_WORKER, "debounce", "unique", "batch"}}
 #: In these cells, a call must arrive while another is running.
 NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|unique)$"
+#: Before 5.7, Celery calls an error handler again if it raises, which hides the outcome of these cells.
+RAISING_HANDLERS = "^error_handler__(retry|dead_letter|breaker|per_key|ordered)$"
 
 
 def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
@@ -60,6 +62,12 @@ def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
     return stores
 
 
+def is_wanted(cell: Cell) -> bool:
+    if table.IS_OLD_CELERY and re.search(RAISING_HANDLERS, cell.name):
+        return False
+    return bool(re.search(os.environ.get("CELERIAC_TEST_CELLS", ""), cell.name))
+
+
 def select_cells(broker: str, executor: str, release: str | None = None) -> list[Cell]:
     cells = []
     for column in COLUMNS:
@@ -69,8 +77,7 @@ def select_cells(broker: str, executor: str, release: str | None = None) -> list
             continue
         for way in WAYS:
             cells.append(Cell(way, column, table.expected_outcome(way.name, column.name, release, broker)))
-    wanted = os.environ.get("CELERIAC_TEST_CELLS", "")
-    cells = [cell for cell in cells if re.search(wanted, cell.name)]
+    cells = list(filter(is_wanted, cells))
     if not cells:
         pytest.skip(f"CELERIAC_TEST_CELLS matches no cell on {executor}")
     return cells
@@ -111,8 +118,8 @@ def test_policies_apply_in_the_test_modes_as_on_a_worker(request, project, mode)
     cells = [cell for cell in cells if not re.search(NEED_OVERLAP, cell.name)]
     if mode == "inline":
         # The breaker cools down while the second call is deferred, so it lets that call's replay through.
-        cells = [cell for cell in cells if cell.name != "replay__breaker"]
-    cells = [cell for cell in cells if re.search(os.environ.get("CELERIAC_TEST_CELLS", ""), cell.name)]
+        cells = [cell for cell in cells if cell.name not in ("replay__breaker", "replay__per_key")]
+    cells = list(filter(is_wanted, cells))
     compare(cells, observe_in_test_mode(project, cells, find_stores(request, "sqlite"), SOURCE, mode))
 
 

@@ -87,6 +87,12 @@ class _Celery56Backport(stock.Backend):
         )  # fmt: skip
         return value
 
+    def encode_result(self, result: Any, state: str) -> Any:
+        # Celery 5.6 cannot encode an error that is not an `Exception`, such as `asyncio.CancelledError`.
+        if state in states.EXCEPTION_STATES and isinstance(result, BaseException):
+            return self.prepare_exception(result)
+        return super().encode_result(result, state)
+
     def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
         self._ensure_not_eager()
         if cache and task_id in self._cache:

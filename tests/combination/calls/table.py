@@ -10,7 +10,11 @@ from collections.abc import Iterator
 from itertools import product
 from typing import NamedTuple
 
+import celery
+
 from calls.columns import COLUMNS, Outcome
+
+IS_OLD_CELERY = celery.VERSION < (5, 7)
 
 
 class Cells(NamedTuple):
@@ -18,6 +22,7 @@ class Cells(NamedTuple):
 
     Attributes:
         broker: The only broker on which they have it, if it is not the same on all.
+        needs_old_celery: Whether they have it only before Celery 5.7.
     """
 
     ways: tuple[str, ...]
@@ -25,6 +30,7 @@ class Cells(NamedTuple):
     outcome: Outcome
     reason: str
     broker: str | None = None
+    needs_old_celery: bool = False
 
     def pairs(self) -> Iterator[tuple[str, str]]:
         return product(self.ways, self.columns)
@@ -143,6 +149,21 @@ EXEMPTIONS = {
             ("pickle",),
             Outcome.IGNORED,
             "The arguments travel as JSON, inside the message of another task.",
+        ),
+        Cells(
+            ("send_task",),
+            ("expires",),
+            Outcome.IGNORED,
+            "Before Celery 5.7, `send_task` does not read a task's options. Pass `expires` to it.",
+            needs_old_celery=True,
+        ),
+        Cells(
+            ("send_task", "stock"),
+            ("results",),
+            Outcome.IGNORED,
+            "Before Celery 5.7, `send_task` asks for a result even if the policy has `ignore`. Pass "
+            "`ignore_result=True` to it.",
+            needs_old_celery=True,
         ),
         Cells(
             ("beat",),
@@ -340,6 +361,8 @@ def exemptions() -> list[Cells]:
 def expected_outcome(way: str, column: str, release: str | None = None, broker: str = "sqlite") -> Outcome:
     """Return what a cell shows on an earlier release, or by default on the current source."""
     for cells in (*CHANGES.get(release, ()), *exemptions()):
+        if cells.needs_old_celery and not IS_OLD_CELERY:
+            continue
         if way in cells.ways and column in cells.columns and cells.broker in (None, broker):
             return cells.outcome
     return Outcome.APPLIES

@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 import pytest
-from kombu import Connection, Queue
+from kombu import Connection, Producer, Queue
 from redis import Redis
 
 from celeriac.errors import BrokerUnavailable
@@ -410,6 +410,7 @@ def test_message_is_delivered_although_the_fetch_reply_was_lost(
     assert left_of(server.url, "jobs") == 0
 
 
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="kombu has batches since 5.7")
 def test_messages_keep_their_order_when_the_fetch_reply_is_lost(server: FaultyRedis, proxy: Proxy) -> None:
     with (
         Connection(server.url, transport=TRANSPORT) as direct,
@@ -437,6 +438,7 @@ def test_messages_keep_their_order_when_the_fetch_reply_is_lost(server: FaultyRe
     assert got == list(range(400))
 
 
+@pytest.mark.skipif(not hasattr(Producer, "batch"), reason="kombu has batches since 5.7")
 def test_a_fetch_does_not_overtake_a_stalled_batch_that_is_being_requeued(
     server: FaultyRedis, monkeypatch
 ) -> None:
