@@ -469,7 +469,7 @@ queues = ["slow"]
 concurrency = 2
 """
 #: The first call of each account ends in the way that the account is named after.
-ORDERED_TASK = """
+ENDING_TASK = """
 from celery.exceptions import Ignore
 
 @shared_task(name="shop.entry", bind=True)
@@ -480,13 +480,13 @@ def entry(self, account, number):
     if number == 0 and account in ("ignored", "failed"):
         raise Ignore() if account == "ignored" else ValueError(account)
 """
-ACCOUNTS = ["stored", "unstored", "ignored", "failed", "late"]
+ENDINGS = ["stored", "unstored", "ignored", "failed", "late"]
 BACKLOG = 10
 SEND_FIRST_ENTRIES = f"""
 import celeriac
 app = celeriac.create_app()
 from shop_tasks import entry
-for account in {ACCOUNTS}:
+for account in {ENDINGS}:
     entry.apply_async((account, 0), task_id=account, ignore_result=account == "unstored")
 """
 #: Leaves what the death of a worker leaves after its acknowledgement, and sends a backlog behind that. The account
@@ -500,7 +500,7 @@ app = celeriac.create_app()
 from shop_tasks import entry
 permits, moment = get_flow_control(app).context.permits, timedelta(milliseconds=1)
 
-for account in {ACCOUNTS}:
+for account in {ENDINGS}:
     limit = f"shop/task/shop.entry={{account}}"
     assert not permits.running_and_reserved_tickets(limit)
     if account == "late":
@@ -529,21 +529,21 @@ def test_releases_find_the_ends_of_the_ordered_calls_of_each_other(
     labels = [str(number) for number in range(BACKLOG)]
     with running_redis(tmp_path) as redis:
         environ = store_urls(request, broker, redis.url)
-        shop = project(plan=ORDERED_PLAN, tasks=TASKS + ORDERED_TASK, environ=environ)
+        shop = project(plan=ORDERED_PLAN, tasks=TASKS + ENDING_TASK, environ=environ)
         site = Installation(shop, previous_source)
         site.run(before, "-c", SEND_FIRST_ENTRIES)
         first_worker = site.start_worker(before)
-        site.wait_for(ACCOUNTS, labels[:1])
+        site.wait_for(ENDINGS, labels[:1])
         assert first_worker.stop() == 0
 
         # Only the other release can advance the keys.
         site.run(before, "-c", SEND_BACKLOG_BEHIND_ENDED_CALLS)
         site.start_worker(after)
-        site.wait_for(ACCOUNTS[:-1], labels)
+        site.wait_for(ENDINGS[:-1], labels)
         assert [label for label in site.ran() if label.startswith("late")] == ["late 0"]
 
         site.start_worker(before, "slow")
-        site.wait_for(ACCOUNTS, labels)
+        site.wait_for(ENDINGS, labels)
         ran = (shop.folder / "ran.txt").read_text().splitlines()
-        for account in ACCOUNTS:
+        for account in ENDINGS:
             assert [line.split()[1] for line in ran if line.split()[0] == account] == labels, site.logs()
