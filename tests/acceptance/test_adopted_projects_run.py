@@ -199,7 +199,8 @@ def test_options_that_a_plan_cannot_express_are_listed(place: Project) -> None:
         with_literal_url = text.replace('os.environ["SHOP_URL"]', '"redis://127.0.0.1:1/0"')
         place.write(name, with_literal_url.replace("--logfile", "--pool=$KIND --logfile"))
     said = place.celeriac("adopt", within=120).stdout
-    assert "--logfile=logs/celery.log, --pool=$KIND" in said
+    assert "not carried over: --logfile=logs/celery.log" in said
+    assert "what does this worker get for --pool=$KIND?" in said
     plan = (place.folder / "api" / "celeriac.toml").read_text()
     assert 'autoscale = { min = "${LEAST:-1}", max = "${MOST:-3}" }\nreplicas = 2\n' in plan
 

@@ -158,6 +158,13 @@ def test_long_saved_scenarios_keep_the_guarantees(check, name):
     check(name)
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("name", saved_names("known/*.json"))
+def test_known_faults_still_occur(simulator, name):
+    [(_, scenario)] = parse([name], None)
+    assert simulator.run(scenario).violations, "move this file out of known/, and its fault out of the manual"
+
+
 def check_every_third_hand_off(check, subject: str, store: str) -> None:
     hand_offs = range(0, check(subject, store).hand_offs, 3)
     missed = 0
