@@ -12,7 +12,6 @@ from typing import NamedTuple
 import pytest
 
 _REPOSITORY = "It checks the repository's own pages, source text or tools."
-_PRIVATE_NAME = "It replaces a private function, which has moved."
 _OTHER_SOURCE = "It runs other source code, and the current suite has the same test."
 
 #: The files that are not run, with the reason.
@@ -49,16 +48,7 @@ class Difference(NamedTuple):
 
 
 #: The differences, by the test's name. A name without a variant stands for all of its variants.
-EXPECTED: dict[str, Difference] = {
-    "test_each_stall_is_announced_once_and_ends": Difference("scheduler_class", _PRIVATE_NAME),
-    "test_undisturbed_hand_offs_leave_keys_for_an_hour": Difference("publish_batch", _PRIVATE_NAME),
-    "test_key_of_a_blocked_child_on_postgresql_lasts_as_long_as_the_plan_says": Difference(
-        "publish_batch", _PRIVATE_NAME
-    ),
-    "test_breaker_exceptions_need_a_dotted_name[on1]": Difference(
-        "PLAN-071", "A breaker now accepts the short name of a built-in exception."
-    ),
-}
+EXPECTED: dict[str, Difference] = {}
 
 
 @pytest.hookimpl(wrapper=True)
