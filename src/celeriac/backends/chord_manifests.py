@@ -90,10 +90,15 @@ def decode_manifest(app: Celery, group_id: str, note: bytes) -> ChordManifest:
     return ChordManifest(
         group_id=group_id,
         body=body,
-        parts=tuple(tuple(ids) for ids in manifest["parts"]),
+        parts=decode_header_task_ids(note),
         sent_at=manifest["at"],
         may_be_unsent=manifest.get("unsent", False),
     )
+
+
+def decode_header_task_ids(note: bytes) -> tuple[tuple[str, ...], ...]:
+    """Decode only a manifest's `parts`, which needs no key."""
+    return tuple(tuple(ids) for ids in json.loads(note)["parts"])
 
 
 def _header_task_and_ancestor_ids(results: Any) -> Iterator[tuple[str, ...]]:

@@ -27,7 +27,8 @@ from kombu.exceptions import OperationalError
 
 from celeriac.backends.base import Payload, ResultBackend
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
-from celeriac.backends.chord_manifests import ChordsBeingSent, decode_manifest
+from celeriac.backends.chord_manifests import ChordsBeingSent, decode_header_task_ids, decode_manifest
+from celeriac.backends.failed_header import reporting_header_errors
 from celeriac.backends.order import TaskAttempt, writing_attempt
 from celeriac.backends.successors import (
     DownstreamTask,
@@ -327,7 +328,8 @@ class ChordBackend(ResultBackend):
         if failed is not None:
             failure = ChordError(f"Dependency {failed.task_id} raised {failed.value!r}")
             failure.__cause__ = failed.value
-            self.fail_chord(group_id, body, failure)
+            with reporting_header_errors(self._read_header_errors(group_id, parts)):
+                self.fail_chord(group_id, body, failure)
             # A revoked task leaves no dead letter to replay.
             if any(part.failed and isinstance(part.value, TaskRevokedError) for part in parts):
                 self.abandon_chord(group_id)
@@ -336,6 +338,17 @@ class ChordBackend(ResultBackend):
         if is_mended:
             emit("backends", "chord.mended", group_id=group_id)
         return has_fired
+
+    def _read_header_errors(self, group_id: str, parts: list[FinishedHeaderTask]) -> dict[str, BaseException]:
+        """Return the error of each failed header task, under its own id and those of its predecessors."""
+        errors = {part.task_id: part.value for part in parts if part.failed}
+        manifest = self.call_with_retries(self.chords.read_stored_body_and_header_ids, group_id)
+        if not manifest:
+            return errors
+        for task_id, *predecessors in decode_header_task_ids(manifest):
+            if task_id in errors:
+                errors.update(dict.fromkeys(predecessors, errors[task_id]))
+        return errors
 
     def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
         """Encode the state and value of a chord's header task. `value` is the output of `encode_result`."""

@@ -14,16 +14,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from copy import copy
+from functools import partial
 from typing import Any, cast
 
 from celery import Celery
 from celery.app.task import Context
 from celery.canvas import Signature
-from celery.exceptions import Reject
+from celery.exceptions import Reject, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
+from celeriac.backends.failed_header import header_errors
 from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
-from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
+from celeriac.compat.celery import current_task, is_called_as_function, wrap_errback_calls
+from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow import FlowControl
@@ -110,19 +113,66 @@ def _bypass_stopped_key(app: Celery, errbacks: list[Signature], request: Any, er
     It would only run after a replay, and would then undo that. No other call of the key runs in the meantime.
     """
     flow = flow_of(app)
-    failed = cast("BoundTask | None", app.tasks.get(getattr(request, "task", None) or ""))
-    if flow is None or failed is None or not policy_of(failed).ordered:
+    if flow is None:
         return
-    if not is_dead_letter(failed, "failed", type(error)):
-        return
+    find_blocker: Callable[[Signature], str | None]
+    if header_errors():
+        find_blocker = partial(_blocking_header_task_id, flow, request)
+    elif "subtask_type" in vars(request):
+        return  # Celery has made this request from the signature of a chord's body, which has not run.
+    else:
+        find_blocker = partial(_blocking_call_id, flow, request, error)
+    for number, errback in enumerate(errbacks, 1):
+        for signature in all_tasks_of_canvases(errback):
+            blocker = find_blocker(app.signature(signature))
+            if blocker is not None:
+                signature["options"]["key"] = f"errback {number} of {blocker}"
+
+
+def _blocking_call_id(
+    flow: FlowControl, request: Any, error: BaseException, errback: Signature
+) -> str | None:
+    """Return the failed call's id if it becomes a dead letter that stops an errback's key."""
+    failed = _ordered_task(flow, getattr(request, "task", None))
+    if failed is None or not is_dead_letter(failed, "failed", type(error)):
+        return None
     key = received_message(request).key
     if key is None:
         key = key_from_task_arguments(failed, request.args, request.kwargs)
     stopped = flow.rules.concurrency_limits_for(policy_of(failed), failed.name, key)[0]
-    for number, errback in enumerate(errbacks, 1):
-        for signature in all_tasks_of_canvases(errback):
-            if stopped in _limits_of(flow, app.signature(signature), request.id):
-                signature["options"]["key"] = f"errback {number} of {request.id}"
+    if stopped not in _limits_of(flow, errback, request.id):
+        return None
+    return str(request.id)
+
+
+def _blocking_header_task_id(flow: FlowControl, request: Any, errback: Signature) -> str | None:
+    """Return the id of the failed header task whose dead letter stops the key of a chord's errback, if any."""
+    task = _ordered_task(flow, errback.task)
+    if task is None:
+        return None
+    try:
+        limit = _limits_of(flow, errback, request.id)[0]
+        tickets = flow.context.permits.running_and_reserved_tickets(limit.name)
+    except CoordinationError:
+        return None  # The errback must still be sent.
+    for holder in map(task_id_of_ticket, tickets):
+        error = header_errors().get(holder)
+        if error is None or isinstance(error, TaskRevokedError):
+            continue
+        # Unless the holder is failing here, the errback's task stands for it. The tasks of a key share their policy.
+        running = current_task()
+        if running is not None and running.request.id == holder:
+            task = running
+        if is_dead_letter(task, "failed", type(error)):
+            return holder
+    return None
+
+
+def _ordered_task(flow: FlowControl, name: str | None) -> BoundTask | None:
+    task = cast("BoundTask | None", flow.context.app.tasks.get(name or ""))
+    if task is None or not policy_of(task).ordered:
+        return None
+    return task
 
 
 def _limits_of(flow: FlowControl, signature: Signature, failed_id: str) -> list[PermitQueueSpec]:

@@ -10,8 +10,9 @@ from datetime import timedelta
 import pytest
 from celery import chord, group
 from celery.app.task import Context
-from celery.exceptions import WorkerLostError
+from celery.exceptions import ChordError, WorkerLostError
 from kombu.exceptions import OperationalError
+from msgspec.structs import replace
 
 import celeriac
 from celeriac import Debounce, Policy, Retry, Unique
@@ -20,6 +21,7 @@ from celeriac.tasks import unapplied
 from support.messages import take_all
 
 AT_ONCE = Policy(retry=Retry(limit=2, backoff=timedelta()))
+ORDERED = Policy(key="key", concurrency=1, ordered=True)
 
 
 @pytest.fixture
@@ -92,7 +94,7 @@ def test_a_link_is_not_merged_into_the_call_that_it_follows(make_shop, link, on_
 
 @pytest.mark.parametrize("form", ["function", "bound", "task id", "chain"])
 def test_an_errback_does_not_wait_behind_the_dead_letter_of_its_ordered_call(make_shop, form):
-    shop = make_shop(tasks={"[abc]*": Policy(key="key", concurrency=1, ordered=True)})
+    shop = make_shop(tasks={"[abc]*": ORDERED})
 
     def cancel(self, failed_id="", key=""):
         shop.ran.append("reversed")
@@ -117,6 +119,69 @@ def test_an_errback_keeps_its_key_if_the_failure_does_not_stop_that(make_shop):
     assert shop.work(until=lambda: len(shop.ran) == 3) == ["post", "next", "reversed"]
 
 
+@pytest.mark.parametrize("body_form", ["task", "chain", "group"])
+@pytest.mark.parametrize("header_form", ["fails first", "fails last", "chain", "chord"])
+def test_a_chords_errback_does_not_wait_behind_the_dead_letter_of_a_header_task(
+    make_shop, header_form, body_form
+):
+    shop = make_shop(tasks={"[ab]": ORDERED})
+    post, other, step = shop.a.si("post", "acme", True), shop.a.si("other", "x"), shop.a.si("step", "y")
+    header = {
+        "fails first": [post, other],
+        "fails last": [other, post],
+        "chain": [post | step, other],
+        "chord": [chord([post, shop.a.si("inner", "w")], step), other],
+    }[header_form]
+    close, archive = shop.a.si("close", "z"), shop.a.si("archive", "z")
+    body = {"task": close, "chain": close | archive, "group": group(close, archive)}[body_form]
+    body.set(link_error=[shop.b.si("reversed", "acme")])
+    chord(header, body).delay()
+    shop.a.delay("next", "acme")
+    shop.work(until=lambda: "reversed" in shop.ran)
+    assert "next" not in shop.ran
+
+
+def test_the_copies_of_an_errback_that_pass_a_dead_letter_share_one_key(make_shop):
+    shop = make_shop(tasks={"[ab]": ORDERED})
+    errback = shop.b.si("reversed", "acme", True)
+    post = shop.a.si("post", "acme", True).on_error(errback)
+    chord([post], shop.a.si("close", "z").on_error(errback)).delay()
+    assert shop.work() == ["post", "reversed"]
+    assert len(shop.blocked()) == 1
+
+
+@pytest.mark.parametrize("reason", ["no dead letter", "expected error", "another key"])
+def test_a_chords_errback_keeps_its_key_if_the_failure_does_not_stop_that(make_shop, reason):
+    policy = replace(ORDERED, dead_letter=False) if reason == "no dead letter" else ORDERED
+    shop = make_shop(tasks={"[ab]": policy})
+    if reason == "expected error":
+        shop.a.throws = (ValueError,)
+    post = shop.a.si("post", "other" if reason == "another key" else "acme", True)
+    chord([post], shop.a.si("close", "acme").on_error(shop.b.si("reversed", "acme"))).delay()
+    shop.a.delay("second", "acme")
+    shop.a.delay("third", "acme")
+    assert shop.work(until=lambda: len(shop.ran) == 4) == ["post", "second", "third", "reversed"]
+
+
+def test_the_errback_of_a_chord_that_lost_its_header_keeps_the_key_of_the_body(make_shop):
+    shop = make_shop(tasks={"[ab]": ORDERED})
+    shop.a.delay("earlier", "acme")
+    body = shop.a.si("close", "acme").on_error(shop.b.si("reversed", "acme"))
+    body.freeze()
+    shop.app.backend.fail_chord("lost", body, ChordError("a header task was lost"))
+    assert len(shop.blocked()) == 1
+    assert shop.work(until=lambda: len(shop.ran) == 2) == ["earlier", "reversed"]
+
+
+def test_a_chords_errback_waits_behind_the_dead_letter_of_an_unrelated_call(make_shop):
+    shop = make_shop(tasks={"[ab]": ORDERED})
+    shop.a.delay("earlier", "acme", True)
+    body = shop.a.si("close", "acme").on_error(shop.b.si("reversed", "acme"))
+    chord([shop.a.si("post", "other", True)], body).delay()
+    assert shop.work() == ["earlier", "post"]
+    assert len(shop.blocked()) == 1
+
+
 @pytest.mark.parametrize("results", ["sqlite:///results.db", "disabled"])
 def test_errbacks_keep_their_order_through_retries_and_failures(make_shop, results):
     shop = make_shop(None, AT_ONCE, results=results)
@@ -136,7 +201,7 @@ def test_an_errback_that_never_ends_holds_up_the_next_one_only_for_a_while(make_
 
 
 def test_an_ordered_errback_does_not_wait_behind_the_dead_letter_of_the_previous_one(make_shop):
-    shop = make_shop(tasks={"[ab]": Policy(key="key", concurrency=1, ordered=True)})
+    shop = make_shop(tasks={"[ab]": ORDERED})
     links = [shop.b.si("reverse", "acme", True), shop.b.si("alert", "acme")]
     shop.a.apply_async(("post", "acme", True), link_error=links)
     assert shop.work(until=lambda: "alert" in shop.ran) == ["post", "reverse", "alert"]
