@@ -28,7 +28,7 @@ from kombu.exceptions import OperationalError
 from celeriac.backends.base import Payload, ResultBackend
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.chord_manifests import ChordsBeingSent, decode_header_task_ids, decode_manifest
-from celeriac.backends.failed_header import reporting_header_errors
+from celeriac.backends.failed_header import HeaderFailure, reporting_header_failures
 from celeriac.backends.order import TaskAttempt, writing_attempt
 from celeriac.backends.successors import (
     DownstreamTask,
@@ -290,11 +290,11 @@ class ChordBackend(ResultBackend):
         step: ChordAction = self.call_with_retries(self.chords.record_header_task_outcome, part)
         if step is ChordAction.FIRE:
             with noting_keys(wire.CHORD_ONCE) as keys:
-                has_fired = self._end_chord(part.group_id, body)
+                has_fired = self._end_chord(part.group_id, body, last_id=part.task_id)
             if has_fired and time.time() - started_at < _UNDISTURBED_S and not self._is_shared(part.group_id):
                 release_keys(self.app, keys)
         elif step.completes_chord:
-            self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND)
+            self.end_chord(part.group_id, body, is_mended=step is ChordAction.MEND, last_id=part.task_id)
         return step
 
     def mark_shared(self, group_id: str) -> None:
@@ -308,12 +308,18 @@ class ChordBackend(ResultBackend):
         except Exception:  # Each store has its own errors, and the chord itself has ended.
             return True
 
-    def end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> None:
-        """Publish the body of a chord whose header has finished, or fail the chord if a header task has failed."""
-        self.mark_shared(group_id)
-        self._end_chord(group_id, body, is_mended=is_mended)
+    def end_chord(
+        self, group_id: str, body: Any, *, is_mended: bool = False, last_id: str | None = None
+    ) -> None:
+        """Publish the body of a chord whose header has finished, or fail the chord if a header task has failed.
 
-    def _end_chord(self, group_id: str, body: Any, *, is_mended: bool = False) -> bool:
+        Args:
+            last_id: The header task that has just finished, if there is one.
+        """
+        self.mark_shared(group_id)
+        self._end_chord(group_id, body, is_mended=is_mended, last_id=last_id)
+
+    def _end_chord(self, group_id: str, body: Any, *, last_id: str | None, is_mended: bool = False) -> bool:
         """Return whether this has published the body and recorded that."""
         # The body and the errbacks may read the results of the parts.
         BUFFER.flush()
@@ -328,7 +334,7 @@ class ChordBackend(ResultBackend):
         if failed is not None:
             failure = ChordError(f"Dependency {failed.task_id} raised {failed.value!r}")
             failure.__cause__ = failed.value
-            with reporting_header_errors(self._read_header_errors(group_id, parts)):
+            with reporting_header_failures(self._read_header_failures(group_id, parts, last_id)):
                 self.fail_chord(group_id, body, failure)
             # A revoked task leaves no dead letter to replay.
             if any(part.failed and isinstance(part.value, TaskRevokedError) for part in parts):
@@ -339,16 +345,22 @@ class ChordBackend(ResultBackend):
             emit("backends", "chord.mended", group_id=group_id)
         return has_fired
 
-    def _read_header_errors(self, group_id: str, parts: list[FinishedHeaderTask]) -> dict[str, BaseException]:
-        """Return the error of each failed header task, under its own id and those of its predecessors."""
-        errors = {part.task_id: part.value for part in parts if part.failed}
+    def _read_header_failures(
+        self, group_id: str, parts: list[FinishedHeaderTask], last_id: str | None
+    ) -> dict[str, HeaderFailure]:
+        """Return the failure of each failed header task, under its own id and those of its predecessors."""
+        failures = {
+            part.task_id: HeaderFailure(part.value, is_last=part.task_id == last_id)
+            for part in parts
+            if part.failed
+        }
         manifest = self.call_with_retries(self.chords.read_stored_body_and_header_ids, group_id)
         if not manifest:
-            return errors
+            return failures
         for task_id, *predecessors in decode_header_task_ids(manifest):
-            if task_id in errors:
-                errors.update(dict.fromkeys(predecessors, errors[task_id]))
-        return errors
+            if task_id in failures:
+                failures.update(dict.fromkeys(predecessors, failures[task_id]))
+        return failures
 
     def encode_part_outcome(self, task_id: str, state: str, value: Any) -> Payload:
         """Encode the state and value of a chord's header task. `value` is the output of `encode_result`."""

@@ -5,23 +5,36 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import NamedTuple
 
-_ERRORS: ContextVar[Mapping[str, BaseException] | None] = ContextVar("celeriac_failed_header", default=None)
+
+class HeaderFailure(NamedTuple):
+    """The failure of a task in a chord's header.
+
+    Attributes:
+        is_last: Whether it has just completed the header. An earlier failure may already have been replayed.
+    """
+
+    error: BaseException
+    is_last: bool
+
+
+_FAILURES: ContextVar[Mapping[str, HeaderFailure] | None] = ContextVar("celeriac_failed_header", default=None)
 
 
 @contextmanager
-def reporting_header_errors(errors: Mapping[str, BaseException]) -> Iterator[None]:
-    """Make `header_errors` return these while a chord's errbacks are called."""
-    token = _ERRORS.set(errors)
+def reporting_header_failures(failures: Mapping[str, HeaderFailure]) -> Iterator[None]:
+    """Make `header_failures` return these while a chord's errbacks are called."""
+    token = _FAILURES.set(failures)
     try:
         yield
     finally:
-        _ERRORS.reset(token)
+        _FAILURES.reset(token)
 
 
-def header_errors() -> Mapping[str, BaseException]:
-    """Return the errors of the failing chord's header by task id.
+def header_failures() -> Mapping[str, HeaderFailure]:
+    """Return the failures in the failing chord's header by task id.
 
-    If a chain in the header has failed, each of its tasks has that error, because any of them may have raised it.
+    If a chain in the header has failed, each of its tasks is listed, because any of them may have raised the error.
     """
-    return _ERRORS.get() or {}
+    return _FAILURES.get() or {}

@@ -23,7 +23,7 @@ from celery.canvas import Signature
 from celery.exceptions import Reject, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
-from celeriac.backends.failed_header import header_errors
+from celeriac.backends.failed_header import header_failures
 from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
 from celeriac.compat.celery import current_task, is_called_as_function, wrap_errback_calls
 from celeriac.coordination.permits import task_id_of_ticket
@@ -116,7 +116,7 @@ def _bypass_stopped_key(app: Celery, errbacks: list[Signature], request: Any, er
     if flow is None:
         return
     find_blocker: Callable[[Signature], str | None]
-    if header_errors():
+    if header_failures():
         find_blocker = partial(_blocking_header_task_id, flow, request)
     elif "subtask_type" in vars(request):
         return  # Celery has made this request from the signature of a chord's body, which has not run.
@@ -152,19 +152,25 @@ def _blocking_header_task_id(flow: FlowControl, request: Any, errback: Signature
         return None
     try:
         limit = _limits_of(flow, errback, request.id)[0]
-        tickets = flow.context.permits.running_and_reserved_tickets(limit.name)
+        holders = flow.context.permits.read_holders([limit.name]).get(limit.name, ())
     except CoordinationError:
         return None  # The errback must still be sent.
-    for holder in map(task_id_of_ticket, tickets):
-        error = header_errors().get(holder)
-        if error is None or isinstance(error, TaskRevokedError):
+    for holder in holders:
+        task_id = task_id_of_ticket(holder.ticket)
+        failure = header_failures().get(task_id)
+        if failure is None or isinstance(failure.error, TaskRevokedError):
             continue
-        # Unless the holder is failing here, the errback's task stands for it. The tasks of a key share their policy.
-        running = current_task()
-        if running is not None and running.request.id == holder:
-            task = running
-        if is_dead_letter(task, "failed", type(error)):
-            return holder
+        # This is a replay, beside which the errback must not run. A task that was just killed also counts as running.
+        if holder.state == "running" and not failure.is_last:
+            continue
+        failing = current_task()
+        if failing is not None and failing.request.id == task_id:
+            keeps_turn = is_dead_letter(failing, "failed", type(failure.error))
+        else:
+            # Its task is unknown here, but the tasks of one key share their policy.
+            keeps_turn = policy_of(task).dead_letter is not False
+        if keeps_turn:
+            return task_id
     return None
 
 

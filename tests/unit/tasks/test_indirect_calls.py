@@ -141,6 +141,39 @@ def test_a_chords_errback_does_not_wait_behind_the_dead_letter_of_a_header_task(
     assert "next" not in shop.ran
 
 
+def test_a_chords_errback_passes_the_dead_letter_whatever_errors_its_own_task_expects(make_shop):
+    shop = make_shop(tasks={"[ab]": ORDERED})
+    shop.b.throws = (ValueError,)
+    header = [shop.a.si("post", "acme", True), shop.a.si("other", "x")]
+    chord(header, shop.a.si("close", "z").on_error(shop.b.si("reversed", "acme"))).delay()
+    assert shop.work() == ["post", "other", "reversed"]
+
+
+@pytest.mark.parametrize(("failure", "blocked"), [("just killed", 0), ("being replayed", 1)])
+def test_a_chords_errback_passes_a_running_header_task_only_if_that_has_just_failed(
+    make_shop, failure, blocked
+):
+    shop = make_shop(tasks={"[bc]*": ORDERED})
+    seen = []
+
+    def charge(self, key):
+        first, last = self.request, Context(vars(self.request), id="other", group_index=1)
+        reports = [(first, "FAILURE", WorkerLostError()), (last, "SUCCESS", None)]
+        if failure == "just killed":
+            reports.reverse()
+        for report in reports:
+            shop.app.backend.on_chord_part_return(*report)
+        seen.append(len(shop.blocked()))
+
+    header = [
+        shop.task(charge, bind=True).si("acme"),
+        shop.a.si("never").set(task_id="other", countdown=3600),
+    ]
+    chord(header, shop.a.si("close").on_error(shop.b.si("reversed", "acme"))).delay()
+    shop.work(until=lambda: seen)
+    assert seen == [blocked]
+
+
 def test_the_copies_of_an_errback_that_pass_a_dead_letter_share_one_key(make_shop):
     shop = make_shop(tasks={"[ab]": ORDERED})
     errback = shop.b.si("reversed", "acme", True)
