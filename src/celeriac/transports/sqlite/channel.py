@@ -100,7 +100,11 @@ class SQLiteDeliverer(delivery.MessageDeliverer[FetchedRow]):
                         if (limit := min(share, capacity - len(fetched))) > 0:
                             fetched += messages.lease_ready_messages(db, number, [queue], limit, wall)
         except BaseException:
-            channel.qos.rebuffer_acks(acked)
+            # SQLite reuses ids. Repeating the ack of a row that was already deleted could delete one of these.
+            fetched_ids = {stored.id for stored in fetched}
+            channel.qos.rebuffer_acks(
+                [(owner, row_id) for owner, row_id in acked if row_id not in fetched_ids]
+            )
             # The transaction may have been committed before the error.
             with self._requeue_lock:
                 self._unreturned += [(number, stored) for stored in fetched]
