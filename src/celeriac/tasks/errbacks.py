@@ -153,8 +153,9 @@ def _blocking_header_task_id(flow: FlowControl, request: Any, errback: Signature
     try:
         limit = _limits_of(flow, errback, request.id)[0]
         holders = flow.context.permits.read_holders([limit.name]).get(limit.name, ())
-    except CoordinationError:
-        return None  # The errback must still be sent.
+    except Exception:
+        # Raising would skip every errback. The send meets the same outage or invalid key, and reports it.
+        return None
     for holder in holders:
         task_id = task_id_of_ticket(holder.ticket)
         failure = header_failures().get(task_id)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac import Debounce, Policy, Retry, Unique
+from celeriac.backends.failed_header import HeaderFailure, reporting_header_failures
 from celeriac.message import wire
 from celeriac.tasks import unapplied
 from support.messages import take_all
@@ -172,6 +173,15 @@ def test_a_chords_errback_passes_a_running_header_task_only_if_that_has_just_fai
     chord(header, shop.a.si("close").on_error(shop.b.si("reversed", "acme"))).delay()
     shop.work(until=lambda: seen)
     assert seen == [blocked]
+
+
+def test_a_chords_errback_with_an_invalid_key_does_not_prevent_the_others(make_shop):
+    shop = make_shop(None, replace(ORDERED, key="no_such_argument"))
+    body = shop.a.si("close").on_error(shop.b.si("reversed")).on_error(shop.a.si("alert"))
+    body.freeze()
+    with reporting_header_failures({"post": HeaderFailure(ValueError(), is_last=True)}):
+        shop.app.backend.fail_chord("failed", body, ChordError("post has failed"))
+    assert "alert" in shop.ran
 
 
 def test_the_copies_of_an_errback_that_pass_a_dead_letter_share_one_key(make_shop):
