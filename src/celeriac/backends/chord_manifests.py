@@ -97,7 +97,7 @@ def decode_manifest(app: Celery, group_id: str, note: bytes) -> ChordManifest:
 
 
 def decode_header_task_ids(note: bytes) -> tuple[tuple[str, ...], ...]:
-    """Decode only a manifest's `parts`, which needs no key."""
+    """Decode the header task ids of a manifest. They are not encrypted, so this needs no encryption key."""
     return tuple(tuple(ids) for ids in json.loads(note)["parts"])
 
 

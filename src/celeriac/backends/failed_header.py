@@ -24,7 +24,7 @@ _FAILURES: ContextVar[Mapping[str, HeaderFailure] | None] = ContextVar("celeriac
 
 @contextmanager
 def reporting_header_failures(failures: Mapping[str, HeaderFailure]) -> Iterator[None]:
-    """Make `header_failures` return these while a chord's errbacks are called."""
+    """Set the failures that `header_failures` returns while a chord's errbacks are called."""
     token = _FAILURES.set(failures)
     try:
         yield
@@ -33,7 +33,7 @@ def reporting_header_failures(failures: Mapping[str, HeaderFailure]) -> Iterator
 
 
 def header_failures() -> Mapping[str, HeaderFailure]:
-    """Return the failures in the failing chord's header by task id.
+    """Return the failed header tasks of the chord whose errbacks are being called, by task id.
 
     If a chain in the header has failed, each of its tasks is listed, because any of them may have raised the error.
     """

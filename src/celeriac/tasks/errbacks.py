@@ -132,7 +132,7 @@ def _bypass_stopped_key(app: Celery, errbacks: list[Signature], request: Any, er
 def _blocking_call_id(
     flow: FlowControl, request: Any, error: BaseException, errback: Signature
 ) -> str | None:
-    """Return the failed call's id if it becomes a dead letter that stops an errback's key."""
+    """Return the id of the failed call if its dead letter would block the errback, or else None."""
     failed = _ordered_task(flow, getattr(request, "task", None))
     if failed is None or not is_dead_letter(failed, "failed", type(error)):
         return None
@@ -146,7 +146,7 @@ def _blocking_call_id(
 
 
 def _blocking_header_task_id(flow: FlowControl, request: Any, errback: Signature) -> str | None:
-    """Return the id of the failed header task whose dead letter stops the key of a chord's errback, if any."""
+    """Return the id of the header task whose dead letter would block a chord's errback, or else None."""
     task = _ordered_task(flow, errback.task)
     if task is None:
         return None
