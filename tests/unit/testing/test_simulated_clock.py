@@ -1,13 +1,14 @@
 """What one test's clock and beat leave behind."""
 
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import freezegun
 import pytest
 import time_machine
 
 import celeriac
-from celeriac.testing import bench
+from celeriac.testing import bench, clock
 
 START = datetime(2030, 3, 1, tzinfo=UTC)
 
@@ -26,6 +27,41 @@ def test_tests_under_one_fixed_date_each_start_at_that_date(tmp_path, mode, libr
         assert abs(datetime.now(UTC) - START) < timedelta(milliseconds=1)
 
 
+def create_nightly_app(folder):
+    """Return an app with a schedule at midnight, and the times that its task has read."""
+    plan = celeriac.Plan(
+        folder=folder, schedules={"nightly": celeriac.Schedule(task="work", cron="0 0 * * *")}
+    )
+    app = celeriac.create_app(plan)
+    times = []
+
+    @app.task(name="work", shared=False)
+    def work():
+        times.append(datetime.now(UTC))
+
+    return app, times
+
+
+@pytest.mark.parametrize("real_time", [1799182243.77458, 1799187954.462806, 1799217388.681839])
+def test_a_task_sees_its_exact_due_time_whenever_the_test_starts(tmp_path, monkeypatch, real_time):
+    app, times = create_nightly_app(tmp_path)
+    monkeypatch.setattr(clock, "time", SimpleNamespace(time=lambda: real_time))
+    with app, bench(app, tmp_path, "manual") as harness:
+        monkeypatch.undo()
+        harness.advance("48h")
+    assert [moment.time().isoformat() for moment in times] == ["00:00:00"] * 2
+
+
+@pytest.mark.parametrize("year", [1999, 2024, 2099])
+@pytest.mark.parametrize("library", [freezegun.freeze_time, time_machine.travel])
+def test_a_schedule_is_sent_at_any_date(tmp_path, year, library):
+    app, times = create_nightly_app(tmp_path)
+    start = datetime(year, 3, 1, 1, 0, 7, 774580, tzinfo=UTC)
+    with app, bench(app, tmp_path, "manual") as harness, library(start, tick=False):
+        harness.advance("24h")
+    assert times == [datetime(year, 3, 2, tzinfo=UTC)]
+
+
 def test_an_occurrence_that_expired_in_one_test_runs_in_the_next(tmp_path):
     plan = celeriac.Plan(
         folder=tmp_path,
@@ -33,7 +69,7 @@ def test_an_occurrence_that_expired_in_one_test_runs_in_the_next(tmp_path):
         schedules={"hourly": celeriac.Schedule(task="work", every="1h")},
     )
     with (
-        time_machine.travel(START + timedelta(minutes=30), tick=False) as clock,
+        time_machine.travel(START + timedelta(minutes=30), tick=False) as traveller,
         celeriac.create_app(plan) as app,
     ):
         work = app.task(name="work", shared=False)(do_nothing)
@@ -41,13 +77,13 @@ def test_an_occurrence_that_expired_in_one_test_runs_in_the_next(tmp_path):
             (tmp_path / name).mkdir()
         with bench(app, tmp_path / "first", "manual") as harness:
             harness.run()
-            clock.shift(timedelta(minutes=30))
+            traveller.shift(timedelta(minutes=30))
             harness.run(limit=0)
-            clock.shift(timedelta(minutes=2))
+            traveller.shift(timedelta(minutes=2))
             harness.run()
             harness.ran.none()
             expired = harness.sent.one(work)
-        clock.shift(timedelta(minutes=-32))
+        traveller.shift(timedelta(minutes=-32))
         with bench(app, tmp_path / "second", "manual") as harness:
             harness.advance("30m")
             harness.ran.one(work, id=expired.id)
