@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import PageRequest
+from celeriac.control.deadletters.warnings import ReplayWarning
 from celeriac.control.letters import Skips
-from celeriac.control.replaying.warnings import ReplayWarning
 from celeriac.records import LetterFilter
 
 SKIP_WARNED_FIELD = {"skip_warned": "If true, do not replay a task that has warnings, such as an errback."}

@@ -5,7 +5,8 @@ import threading
 import pytest
 from celery import Celery
 
-from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer, LetterPublisher
+from celeriac.control.deadletters.replayer import DeadLetterReplayer
+from celeriac.deadletters import DeadLetterRecorder, LetterPublisher
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.system.clock import Clock

@@ -4,7 +4,8 @@ import pytest
 from celery import Celery
 
 import celeriac  # noqa: F401 - registers the sqlite transport
-from celeriac.deadletters import DeadLetterRecorder, DeadLetterReplayer, LetterPublisher
+from celeriac.control.deadletters.replayer import DeadLetterReplayer
+from celeriac.deadletters import DeadLetterRecorder, LetterPublisher
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 
 LETTERS = "celeriac.dead"

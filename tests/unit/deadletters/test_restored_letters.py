@@ -6,8 +6,8 @@ import pytest
 
 from applications.inline_shop import Shop
 from celeriac import Operator, Policy, step
+from celeriac.control.deadletters.replayer import DeadLetterReplayer
 from celeriac.control.policies.pausing import pause, resume
-from celeriac.deadletters import DeadLetterReplayer
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore
 

@@ -1,0 +1,1 @@
+"""Resolving dead letters: deciding whether a replay is safe, sending it, and discarding."""
