@@ -7,19 +7,19 @@
 x-environment: &environment
   CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
-  CELERY_BROKER_URL: "redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0" # [celeriac].broker, using the service defined below
-  CELERIAC_OWN_CELERY_BROKER_URL: "${CELERY_BROKER_URL:-}" # replaces that URL if it names another host
-  STATE_URL: "postgresql://assistant:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/assistant" # [celeriac].state, using the service defined below
-  CELERIAC_OWN_STATE_URL: "${STATE_URL:-}" # replaces that URL if it names another host
-  METRICS_ADDRESS: "${METRICS_ADDRESS:-}" # [metrics].address
-  FLOWER_ADDRESS: "${FLOWER_ADDRESS:-}" # [flower].address
-  FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flower].auth
-  MODEL_URL: "${MODEL_URL:?set it in .env}" # [deploy].variables
-  SEARCH_URL: "${SEARCH_URL:?set it in .env}" # [deploy].variables
-  SMTP_URL: "${SMTP_URL:?set it in .env}" # [deploy].variables
-  LANGFUSE_HOST: "${LANGFUSE_HOST:?set it in .env}" # [deploy].variables
-  LANGFUSE_PUBLIC_KEY: "${LANGFUSE_PUBLIC_KEY:?set it in .env}" # [deploy].variables
-  LANGFUSE_SECRET_KEY: "${LANGFUSE_SECRET_KEY:?set it in .env}" # [deploy].secrets
+  CELERY_BROKER_URL: redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0 # [celeriac].broker, using the service defined below
+  CELERIAC_OWN_CELERY_BROKER_URL: ${CELERY_BROKER_URL:-} # replaces that URL if it names another host
+  STATE_URL: postgresql://assistant:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/assistant # [celeriac].state, using the service defined below
+  CELERIAC_OWN_STATE_URL: ${STATE_URL:-} # replaces that URL if it names another host
+  METRICS_ADDRESS: ${METRICS_ADDRESS:-} # [metrics].address
+  FLOWER_ADDRESS: ${FLOWER_ADDRESS:-} # [flower].address
+  FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-} # [flower].auth
+  MODEL_URL: ${MODEL_URL:?set it in .env} # [deploy].variables
+  SEARCH_URL: ${SEARCH_URL:?set it in .env} # [deploy].variables
+  SMTP_URL: ${SMTP_URL:?set it in .env} # [deploy].variables
+  LANGFUSE_HOST: ${LANGFUSE_HOST:?set it in .env} # [deploy].variables
+  LANGFUSE_PUBLIC_KEY: ${LANGFUSE_PUBLIC_KEY:?set it in .env} # [deploy].variables
+  LANGFUSE_SECRET_KEY: ${LANGFUSE_SECRET_KEY:?set it in .env} # [deploy].secrets
   ASSISTANT_DATA: null # [deploy].optional
   MODEL_TOKENS_PER_S: null # [deploy].optional
 # By default, Docker never rotates logs.
@@ -332,8 +332,8 @@ services:
     image: redis:7-alpine
     command: [sh, -c, exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
     environment:
-      REDIS_PASSWORD: "${REDIS_PASSWORD:?set it in .env}"
-      REDIS_MAXMEMORY: "${REDIS_MAXMEMORY:-1gb}" # snapshots can need as much memory again
+      REDIS_PASSWORD: ${REDIS_PASSWORD:?set it in .env}
+      REDIS_MAXMEMORY: ${REDIS_MAXMEMORY:-1gb} # snapshots can need as much memory again
     volumes: [redis-data:/data]
     healthcheck:
       test: [CMD-SHELL, REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli ping | grep -q PONG]
@@ -350,7 +350,7 @@ services:
     image: postgres:17-alpine
     environment:
       POSTGRES_USER: assistant
-      POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in .env}"
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
       POSTGRES_DB: assistant
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:

@@ -7,17 +7,17 @@
 x-environment: &environment
   CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
-  STATE_URL: "postgresql://catalogue:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/catalogue" # [celeriac].state, using the service defined below
-  CELERIAC_OWN_STATE_URL: "${STATE_URL:-}" # replaces that URL if it names another host
-  BROKER_URL: "${BROKER_URL:-}" # [celeriac].broker, [celeriac].needs
-  MONGODB_URL: "${MONGODB_URL:-}" # [celeriac].needs
-  SUPPLIERS_URL: "${SUPPLIERS_URL:?set it in .env}" # [celeriac].needs, [deploy].variables
-  DATABASE_URL: "${DATABASE_URL:?set it in .env}" # [celeriac].needs, [deploy].secrets
-  SYNC_EXECUTOR: "${SYNC_EXECUTOR:-}" # [pools.sync].executor
-  METRICS_ADDRESS: "${METRICS_ADDRESS:-}" # [metrics].address
-  FLOWER_ADDRESS: "${FLOWER_ADDRESS:-}" # [flower].address
-  FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flower].auth
-  CELERIAC_DEPLOYMENT: "${CELERIAC_DEPLOYMENT:-}" # purge_at_start: a new value purges again
+  STATE_URL: postgresql://catalogue:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/catalogue # [celeriac].state, using the service defined below
+  CELERIAC_OWN_STATE_URL: ${STATE_URL:-} # replaces that URL if it names another host
+  BROKER_URL: ${BROKER_URL:-} # [celeriac].broker, [celeriac].needs
+  MONGODB_URL: ${MONGODB_URL:-} # [celeriac].needs
+  SUPPLIERS_URL: ${SUPPLIERS_URL:?set it in .env} # [celeriac].needs, [deploy].variables
+  DATABASE_URL: ${DATABASE_URL:?set it in .env} # [celeriac].needs, [deploy].secrets
+  SYNC_EXECUTOR: ${SYNC_EXECUTOR:-} # [pools.sync].executor
+  METRICS_ADDRESS: ${METRICS_ADDRESS:-} # [metrics].address
+  FLOWER_ADDRESS: ${FLOWER_ADDRESS:-} # [flower].address
+  FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-} # [flower].auth
+  CELERIAC_DEPLOYMENT: ${CELERIAC_DEPLOYMENT:-} # purge_at_start: a new value purges again
   CATALOGUE_DATA: null # [deploy].optional
 # By default, Docker never rotates logs.
 x-logging: &logging
@@ -374,7 +374,7 @@ services:
     image: postgres:17-alpine
     environment:
       POSTGRES_USER: catalogue
-      POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in .env}"
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
       POSTGRES_DB: catalogue
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:

@@ -7,21 +7,21 @@
 x-environment: &environment
   CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
-  REDIS_URL: "redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0" # [celeriac].broker, using the service defined below
-  CELERIAC_OWN_REDIS_URL: "${REDIS_URL:-}" # replaces that URL if it names another host
-  DATABASE_URL: "postgresql://portfolio:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/portfolio" # [celeriac].state, using the service defined below
-  CELERIAC_OWN_DATABASE_URL: "${DATABASE_URL:-}" # replaces that URL if it names another host
-  CELERIAC_KEYS: "${CELERIAC_KEYS:-}" # [security].keys
-  CELERIAC_SENDER: "${CELERIAC_SENDER:-}" # [security].sender
-  CELERIAC_SIGNING_KEY: "${CELERIAC_SIGNING_KEY:-}" # [security].signing_key
-  SITE_KEY: "${SITE_KEY:-}" # [security.senders.site].key
-  WORKERS_KEY: "${WORKERS_KEY:-}" # [security.senders.workers].key
-  FLOWER_PORT: "${FLOWER_PORT:-}" # [flower].address
-  FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flower].auth
-  METRICS_PORT: "${METRICS_PORT:-}" # [metrics].address
-  DJANGO_DEBUG: "${DJANGO_DEBUG:?set it in .env}" # [deploy].variables
-  DJANGO_ALLOWED_HOSTS: "${DJANGO_ALLOWED_HOSTS:?set it in .env}" # [deploy].variables
-  DJANGO_SECRET_KEY: "${DJANGO_SECRET_KEY:?set it in .env}" # [deploy].secrets
+  REDIS_URL: redis://:${REDIS_PASSWORD:?set it in .env}@redis:6379/0 # [celeriac].broker, using the service defined below
+  CELERIAC_OWN_REDIS_URL: ${REDIS_URL:-} # replaces that URL if it names another host
+  DATABASE_URL: postgresql://portfolio:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/portfolio # [celeriac].state, using the service defined below
+  CELERIAC_OWN_DATABASE_URL: ${DATABASE_URL:-} # replaces that URL if it names another host
+  CELERIAC_KEYS: ${CELERIAC_KEYS:-} # [security].keys
+  CELERIAC_SENDER: ${CELERIAC_SENDER:-} # [security].sender
+  CELERIAC_SIGNING_KEY: ${CELERIAC_SIGNING_KEY:-} # [security].signing_key
+  SITE_KEY: ${SITE_KEY:-} # [security.senders.site].key
+  WORKERS_KEY: ${WORKERS_KEY:-} # [security.senders.workers].key
+  FLOWER_PORT: ${FLOWER_PORT:-} # [flower].address
+  FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-} # [flower].auth
+  METRICS_PORT: ${METRICS_PORT:-} # [metrics].address
+  DJANGO_DEBUG: ${DJANGO_DEBUG:?set it in .env} # [deploy].variables
+  DJANGO_ALLOWED_HOSTS: ${DJANGO_ALLOWED_HOSTS:?set it in .env} # [deploy].variables
+  DJANGO_SECRET_KEY: ${DJANGO_SECRET_KEY:?set it in .env} # [deploy].secrets
   EMAIL_HOST: null # [deploy].optional
   EMAIL_PORT: null # [deploy].optional
   EMAIL_TIMEOUT: null # [deploy].optional
@@ -335,8 +335,8 @@ services:
     image: redis:7-alpine
     command: [sh, -c, exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
     environment:
-      REDIS_PASSWORD: "${REDIS_PASSWORD:?set it in .env}"
-      REDIS_MAXMEMORY: "${REDIS_MAXMEMORY:-1gb}" # snapshots can need as much memory again
+      REDIS_PASSWORD: ${REDIS_PASSWORD:?set it in .env}
+      REDIS_MAXMEMORY: ${REDIS_MAXMEMORY:-1gb} # snapshots can need as much memory again
     volumes: [redis-data:/data]
     healthcheck:
       test: [CMD-SHELL, REDISCLI_AUTH="$$REDIS_PASSWORD" redis-cli ping | grep -q PONG]
@@ -353,7 +353,7 @@ services:
     image: postgres:17-alpine
     environment:
       POSTGRES_USER: portfolio
-      POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in .env}"
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
       POSTGRES_DB: portfolio
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:

@@ -7,15 +7,15 @@
 x-environment: &environment
   CELERIAC_RENDERED: "1"
   CELERIAC_ENV: production
-  CELERY_BROKER_URL: "amqp://showcase:${RABBITMQ_PASSWORD:?set it in .env}@rabbitmq:5672//" # [celeriac].broker, using the service defined below
-  CELERIAC_OWN_CELERY_BROKER_URL: "${CELERY_BROKER_URL:-}" # replaces that URL if it names another host
-  DATABASE_URL: "postgresql://showcase:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/showcase" # [celeriac].state, using the service defined below
-  CELERIAC_OWN_DATABASE_URL: "${DATABASE_URL:-}" # replaces that URL if it names another host
-  METRICS_PORT: "${METRICS_PORT:-}" # [metrics].address
-  FLOWER_HEAVY_PORT: "${FLOWER_HEAVY_PORT:-}" # [flowers.heavy].address
-  FLOWER_BASIC_AUTH: "${FLOWER_BASIC_AUTH:-}" # [flowers.heavy].auth
-  RABBITMQ_API: "${RABBITMQ_API:-}" # [flowers.heavy].broker_api
-  SECRET_KEY: "${SECRET_KEY:?set it in .env}" # [deploy].secrets
+  CELERY_BROKER_URL: amqp://showcase:${RABBITMQ_PASSWORD:?set it in .env}@rabbitmq:5672// # [celeriac].broker, using the service defined below
+  CELERIAC_OWN_CELERY_BROKER_URL: ${CELERY_BROKER_URL:-} # replaces that URL if it names another host
+  DATABASE_URL: postgresql://showcase:${POSTGRES_PASSWORD:?set it in .env}@postgres:5432/showcase # [celeriac].state, using the service defined below
+  CELERIAC_OWN_DATABASE_URL: ${DATABASE_URL:-} # replaces that URL if it names another host
+  METRICS_PORT: ${METRICS_PORT:-} # [metrics].address
+  FLOWER_HEAVY_PORT: ${FLOWER_HEAVY_PORT:-} # [flowers.heavy].address
+  FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-} # [flowers.heavy].auth
+  RABBITMQ_API: ${RABBITMQ_API:-} # [flowers.heavy].broker_api
+  SECRET_KEY: ${SECRET_KEY:?set it in .env} # [deploy].secrets
   DEBUG: null # [deploy].optional
   SUBSCRIBER_URL: null # [deploy].optional
 # By default, Docker never rotates logs.
@@ -281,7 +281,7 @@ services:
     hostname: rabbitmq # RabbitMQ locates its data by host name
     environment:
       RABBITMQ_DEFAULT_USER: showcase
-      RABBITMQ_DEFAULT_PASS: "${RABBITMQ_PASSWORD:?set it in .env}"
+      RABBITMQ_DEFAULT_PASS: ${RABBITMQ_PASSWORD:?set it in .env}
       RABBITMQ_DEFAULT_VHOST: /
     volumes: [rabbitmq-data:/var/lib/rabbitmq]
     ports: [127.0.0.1:15672:15672] # the management UI, on localhost only
@@ -300,7 +300,7 @@ services:
     image: postgres:17-alpine
     environment:
       POSTGRES_USER: showcase
-      POSTGRES_PASSWORD: "${POSTGRES_PASSWORD:?set it in .env}"
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it in .env}
       POSTGRES_DB: showcase
     volumes: [postgres-data:/var/lib/postgresql/data]
     healthcheck:
