@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import csv
 import io
 import re
@@ -15,11 +14,6 @@ Row = dict[str, Any]
 #: The decimal separator.
 Decimal = Literal[".", ","]
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 _SEPARATORS = (",", ";", "\t", "|")
 #: How many lines to search for the header, which may follow titles or notes.
 _TITLE_LINES = 20
@@ -54,7 +48,7 @@ def read_table(
         content: The file's bytes.
         columns: The required columns. The header is the first line that contains them all.
         numbers: The columns to parse as numbers.
-        encoding: The encoding of a file that is not UTF-8 and has no byte order mark.
+        encoding: The encoding of a file that is not UTF-8.
         decimal: The decimal separator, for files in which it is ambiguous.
 
     Raises:
@@ -79,11 +73,10 @@ def read_table(
 
 
 def _decoded(content: bytes, encoding: str | None) -> str:
-    marked = next((name for mark, name in _BYTE_ORDER_MARKS if content.startswith(mark)), None)
     try:
-        return content.decode(marked or encoding or "utf-8")
+        return content.decode(encoding or "utf-8-sig")
     except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
+        line = error.object.count(b"\n", 0, error.start) + 1
         raise UnreadableTable(
             f"line {line} is not {error.encoding}: save the file as UTF-8, or specify its encoding, such as cp1252"
         ) from error

@@ -26,7 +26,6 @@ def read(content: str | bytes, **options: Any) -> list[dict[str, Any]]:
     [
         CLEAN,
         CLEAN.encode("utf-8-sig"),
-        CLEAN.encode("utf-16"),
         CLEAN.replace("\n", "\r\n"),
         CLEAN.replace(",", "\t"),
         CLEAN.replace("\n", ",\n"),
@@ -46,6 +45,7 @@ def test_an_encoding_that_the_file_does_not_tell_is_asked_for() -> None:
     with pytest.raises(UnreadableTable, match=r"line 2 is not utf-8: .* such as cp1252"):
         read(CLEAN.encode("cp1252"))
     assert read(CLEAN.encode("cp1252"), encoding="cp1252") == ROWS
+    assert read(CLEAN.encode("utf-16"), encoding="utf-16") == ROWS
 
 
 def test_a_number_that_may_be_two_is_asked_for() -> None:
