@@ -75,7 +75,9 @@ def test_a_rate_that_other_machines_cannot_share_is_warned_of():
 
 def test_an_editor_knows_the_form_of_a_rate_and_takes_a_variable():
     policy = json_schema()["properties"]["tasks"]["additionalProperties"]["properties"]["rate"]
-    patterns = [each["pattern"] for each in policy["anyOf"]]
+    *texts, switched_off = policy["anyOf"]
+    assert switched_off == {"const": False}
+    patterns = [each["pattern"] for each in texts]
     assert any(re.search(each, "100/m") for each in patterns)
     assert any(re.search(each, "${SEARCH_RATE:-100/m}") for each in patterns)
     assert not any(re.search(each, "5/d") or re.search(each, "100") for each in patterns)

@@ -33,7 +33,6 @@ from celeriac.message import TaskMessage
 from celeriac.message.attempt import was_deferred
 from celeriac.message.dependencies import ROUND_SEPARATOR, split_event
 from celeriac.pending import BlockedReason, PendingCount, PendingState, PendingTask, TaskFilter
-from celeriac.plan import matching_task_pattern
 
 #: The most limits that `count` inspects for free permits and expired leases.
 _MAX_DUE = 500
@@ -234,8 +233,10 @@ class BlockedTaskStore(BlockedTasks):
             blocked_by = self._context.policy_for_task(message.name).limit or subject
         elif kind in ("limit", "limit_rate", "paused"):
             blocked_by = subject
-        elif kind in ("task", "task_rate"):
-            blocked_by = matching_task_pattern(self._plan, message.name) or message.name
+        elif kind == "task":
+            blocked_by = self._plan.entries.counting_entry(message.name, "concurrency")
+        elif kind == "task_rate":
+            blocked_by = self._plan.entries.rates_entry(message.name)
         elif kind in ("after", "event") and message.after:
             blocked_by, due_at = (
                 parse_dependency_header_item(message.after[0])[1],
