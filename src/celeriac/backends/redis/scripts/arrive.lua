@@ -1,20 +1,17 @@
 -- Record the outcome of one header task of a chord, in the keys that stock Celery uses.
 -- KEYS: 1 outcomes (.j), 2 the number of added tasks (.t), 3 the original size (.s), 4 task names (.d, since Celery
 --   5.7), 5 the claim on the body (.c, since 5.7), 6 the header's structure, 7 the task's result, 8 its run, 9 the
---   chord in the legacy format, 10 the index of the size keys that were missing when an outcome arrived.
+--   chord in format 1, 10 the index of the size keys that were missing when an outcome arrived.
 -- ARGV: 1 the task's name in the header, 2 its position, 3 the payload, 4 the task id as encoded in the payload, 5 "1"
 --   if outcomes are ordered, 6 the TTL of an unfinished chord in ms (0: until it fires), 7 the TTL in ms of keys that
 --   stock workers may leave behind, 8 the TTL of a claim in ms, 9 "1" if the payload is the task's stored result, 10
 --   the run's line, 11 to 13 its generation, retries and deliveries, 14 the offset of the task id in every payload (a
 --   return value may contain other ids).
--- Returns "former" if the chord has the legacy format, "recorded" if a stored success overrides this outcome, "wait",
+-- Returns "former" if the chord needs convert.lua, "recorded" if a stored success overrides this outcome, "wait",
 --   "fire" if this task is the last to finish, "refire" if every task had finished before, or "mend" if every task has
 --   finished and the chord had failed (see claim.lua).
 local parts, names, claim, ordered = KEYS[1], KEYS[4], KEYS[5], ARGV[5] == '1'
 local count = ordered and 'ZCARD' or 'LLEN'
-if redis.call('EXISTS', KEYS[9]) == 1 then
-  return 'former'
-end
 redis.call('HDEL', KEYS[9], '') -- lets the script run when memory is full; see write.lua
 local claimed = redis.call('GET', claim)
 if claimed == 'done' then
@@ -92,6 +89,9 @@ local size = redis.call('GET', KEYS[3])
 local arrived = redis.call(count, parts)
 size = size and size + (redis.call('GET', KEYS[2]) or 0)
 if not size then
+  if redis.call('EXISTS', KEYS[9]) == 1 then
+    return 'former'
+  end
   local now = redis.call('TIME')[1]
   redis.call('ZADD', KEYS[10], now, KEYS[3])
   redis.call('ZREMRANGEBYSCORE', KEYS[10], '-inf', now - ARGV[7] / 1000)
