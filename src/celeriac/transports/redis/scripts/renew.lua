@@ -17,7 +17,11 @@ for q = 0, #KEYS / 13 - 1 do
   if gap < 0 or gap > outage then
     local all = redis.call('ZRANGE', leases, 0, -1, 'WITHSCORES')
     for i = 1, #all, 2 do
-      redis.call('ZADD', leases, all[i + 1] + gap - outage, all[i])
+      -- Extend by at most a full lease, because the gap can also be a jump of the server's clock.
+      local ends = math.min(all[i + 1] + gap - outage, now + ARGV[2])
+      if gap < 0 or ends > tonumber(all[i + 1]) then
+        redis.call('ZADD', leases, ends, all[i])
+      end
     end
   end
   redis.call('SET', renewed, string.format('%.0f', now), 'PX', 86400000)
