@@ -33,10 +33,12 @@ def run_steps(key, numbers):
         record(key, "stored", name, celeriac.step(name, work, key, name)[0])
 
 
-def run_loop(key, name, items):
-    for item in items:
+def run_loop(key, name, items, item_key=None):
+    def handle(item):
         time.sleep(ITEM_S)
         record(key, "item", name, item)
+
+    celeriac.for_each(name, items, handle, key=item_key)
     record(key, "stored", name)
 
 
@@ -49,9 +51,9 @@ def resume(key):
     record(key, "entered")
     try:
         run_steps(key, range(STEPS // 2))
-        run_loop(key, "by-cursor", celeriac.each("by-cursor", read_after, cursor=lambda item: item))
+        run_loop(key, "by-cursor", read_after, item_key=int)
         celeriac.sleep("rest", 0.2)
-        run_loop(key, "by-position", celeriac.each("by-position", range(ITEMS)))
+        run_loop(key, "by-position", range(ITEMS))
         run_steps(key, range(STEPS // 2, STEPS))
         record(key, "finished")
     finally:

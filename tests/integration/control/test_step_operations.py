@@ -48,7 +48,7 @@ def load():
     celeriac.step("download", note, "download")
     celeriac.step("unpack", note, "unpack")
     read = lambda after: range(0 if after is None else int(after[-1]) + 1, 4)
-    for item in celeriac.each("orders", read, cursor=lambda item: f"order-{item}", total=4):
+    def handle(item):
         if item == 1 and not Path("go").exists():
             time.sleep(1)  # The cursor is stored once a second.
         while item == 2 and not Path("go").exists():
@@ -56,6 +56,7 @@ def load():
         if item == 2 and not Path("fixed").exists():
             note("failed")
             raise ValueError("bad order")
+    celeriac.for_each("orders", read, handle, key=lambda item: f"order-{item}", total=4)
     celeriac.sleep("settle", "1h")
 
 @shared_task(name="shop.approve")

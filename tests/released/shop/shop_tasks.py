@@ -65,8 +65,7 @@ def batched(lines):
 @shared_task
 def sleeper():
     size = celeriac.step("size", lambda: (record("sleeper began"), 3))
-    for page in celeriac.each("pages", ["front", "back"]):
-        record(f"sleeper printed {page}")
+    celeriac.for_each("pages", ["front", "back"], lambda page: record(f"sleeper printed {page}"))
     celeriac.sleep("dry", "60s")
     record("sleeper ended")
     return repr(size)

@@ -39,8 +39,7 @@ def test_task_is_interrupted_at_every_checkpoint(check, harness, task_options):
     def load():
         runs.append(1)
         first = celeriac.step("first", lambda: 10)
-        for item in celeriac.each("items", [1, 2, 3]):
-            saved.append(first + item)
+        celeriac.for_each("items", [1, 2, 3], lambda item: saved.append(first + item))
         return sum(saved)
 
     assert check(load, task_options, reset=saved.clear, state=lambda: saved) == 36
@@ -103,12 +102,13 @@ def test_events_and_timeouts_are_given_to_the_task(check):
 
 def total_in_a_variable():
     celeriac.step("first", lambda: 1)
-    return sum(celeriac.each("items", [1, 2, 3]))
+    seen = []
+    celeriac.for_each("items", [1, 2, 3], seen.append)
+    return sum(seen)
 
 
-def reader_includes_the_cursor():
-    for _ in celeriac.each("items", lambda after: range(after or 1, 4), cursor=lambda item: item):
-        pass
+def reader_skips_an_item_after_its_cursor():
+    celeriac.for_each("items", lambda after: range(after + 2 if after else 1, 4), int, key=int)
 
 
 def variable_set_in_a_step():
@@ -125,7 +125,7 @@ def random_result(numbers=itertools.count()):  # noqa: B008
     ("function", "message"),
     [
         (total_in_a_variable, r'after item 1 of "items"\.\n  expected result: 6\n  actual result:   5\n'),
-        (reader_includes_the_cursor, 'The loop "items" finished 4 items instead of 3'),
+        (reader_skips_an_item_after_its_cursor, 'The loop "items" finished 2 items instead of 3'),
         (variable_set_in_a_step, r"after the step \"first\"\.\n  It raised KeyError\('path'\)"),
         (random_result, "does not end the same way twice, even without an interruption"),
         (lambda: 1, "reached no checkpoint"),
