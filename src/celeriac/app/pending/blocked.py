@@ -17,7 +17,7 @@ from celeriac.coordination.permits import (
 )
 from celeriac.flow.blocked.export import export_blocked_tasks
 from celeriac.flow.blocked.tasks import BlockedTask, BlockedTasks
-from celeriac.flow.interventions.overrides import PauseAndOverrideStore, key_override_name
+from celeriac.flow.interventions.overrides import key_override_name
 from celeriac.flow.key_names import (
     PERMIT_KINDS,
     REASONS,
@@ -119,7 +119,7 @@ class BlockedTaskStore(BlockedTasks):
             if usage.capacity == 1 and (wait := keys.read_waits([limit]).get(limit)):
                 wait = keys.check_lines_of_rates(wait)
                 pending = replace(pending, is_ordered=True, letter=wait.letter, holder_state=wait.cause)
-            overrides = PauseAndOverrideStore(self._plan.name, self._context.store).limit_overrides()
+            overrides = self._context.override_store().limit_overrides()
             is_whole_limit = kind == "limit" and subject == pending.blocked_by
             has_own_limit = (
                 not is_whole_limit and key_override_name(pending.blocked_by or "", pending.key) in overrides
