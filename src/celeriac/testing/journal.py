@@ -15,6 +15,7 @@ from kombu.utils import json
 
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_retry, was_deferred
+from celeriac.tasks.map_items import item_retried
 
 _UID = "celeriac.testing.journal"
 
@@ -100,6 +101,7 @@ class SentAndRetriedTaskJournal:
             (signals.before_task_publish, self._remember_priority_before_publish),
             (signals.after_task_publish, self._record_sent_task),
             (signals.task_retry, self._record_retry),
+            (item_retried, self._record_retry),
             (signals.task_postrun, self._record_attempt),
         )
         for signal, handler in watched:
