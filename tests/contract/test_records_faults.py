@@ -116,5 +116,5 @@ def test_audit_log_is_paged_newest_first(records_url):
     newest = log.find(limit=3)
     assert [it.at for it in newest] == [9.0, 4.0, 3.0]
     assert newest[0].failed
-    assert log.find(after=newest[-1], who="ann") == lines[2::-1]
+    assert log.find(before=newest[-1].id, who="ann") == lines[2::-1]
     log.close()
