@@ -7,9 +7,8 @@ import pytest
 from msgspec.structs import replace
 from starlette.testclient import TestClient
 
-from applications.console import relax_timeouts, serving
+from applications.console import relax_timeouts, serving, standalone_console
 from celeriac import create_app
-from celeriac.console import asgi
 from celeriac.plan import read_plan
 from faults.kills import lines
 from support.browser import running_browser
@@ -71,7 +70,7 @@ async def approve():
 def open_console(shop):
     plan = replace(read_plan(shop.folder / "celeriac.toml"), imports=())
     with create_app(plan) as app:
-        console = asgi(plan, app)
+        console = standalone_console(plan, app)
         try:
             yield TestClient(console, base_url="http://127.0.0.1", client=("127.0.0.1", 1))
         finally:
@@ -177,7 +176,7 @@ def test_an_event_is_sent_from_a_browser(project, monkeypatch):
     with open_console(shop) as console:
         eventually(lambda: "Send event" in console.get(f"/tasks/{task_id}").text)
     plan = replace(read_plan(shop.folder / "celeriac.toml"), imports=())
-    with serving(asgi(plan, create_app(plan))) as url, running_browser() as browser:
+    with serving(standalone_console(plan, create_app(plan))) as url, running_browser() as browser:
         browser.forgive("/tell")
         for value in ("{ok: 1}", '{"ok": 1}'):
             page = browser.open(f"{url}/tasks/{task_id}")

@@ -3,8 +3,7 @@
 import pytest
 from starlette.testclient import TestClient
 
-from applications.console import app_of, made_in, relax_timeouts
-from celeriac.console import asgi
+from applications.console import app_of, made_in, relax_timeouts, standalone_console
 
 
 @pytest.fixture
@@ -14,7 +13,9 @@ def client_of(monkeypatch):
     opened = []
 
     def make(plan, who=None, **options):
-        made = TestClient(asgi(plan, lambda: app_of(plan), who), follow_redirects=False, **options)
+        made = TestClient(
+            standalone_console(plan, lambda: app_of(plan), who), follow_redirects=False, **options
+        )
         made.plan = plan
         opened.append(made)
         return made

@@ -28,7 +28,7 @@ def links(html):
 def test_an_asgi_application_mounts_it_at_a_path(tmp_path):
     plan = made_in(tmp_path)
     keep(plan, letter(1))
-    console = asgi(plan, lambda: app_of(plan))
+    console = asgi(plan, lambda: app_of(plan), lambda _: Actor("ann"))
     site = TestClient(
         Starlette(routes=[Mount("/ops", console)]), base_url="http://127.0.0.1", client=("127.0.0.1", 1)
     )
@@ -40,6 +40,30 @@ def test_an_asgi_application_mounts_it_at_a_path(tmp_path):
     discarded = site.post("/ops/tasks/task-0001/discard", json={}).json()
     assert discarded["at"] == "/ops/tasks/task-0001"
     console.state.site.close()
+
+
+@pytest.mark.parametrize(("auth", "status"), [("", 403), ("ann:secret", 200)])
+def test_mounted_console_does_not_trust_a_local_connection(tmp_path, auth, status):
+    plan = made_in(tmp_path, console=Console(auth=auth))
+    console = asgi(plan, lambda: app_of(plan))
+    site = TestClient(
+        Starlette(routes=[Mount("/ops", console)]), base_url="http://127.0.0.1", client=("127.0.0.1", 1)
+    )
+    for reply in (
+        site.get("/ops/failures", auth=("ann", "secret")),
+        site.post("/ops/queues/low/pause", json={}, auth=("ann", "secret")),
+    ):
+        assert reply.status_code == status
+        assert ("CONSOLE-072" in reply.text) == (not auth)
+    console.state.site.close()
+
+
+def test_flask_console_without_users_is_refused(tmp_path):
+    app = Flask("shop", root_path=str(tmp_path))
+    app.config["CELERIAC_PLAN"] = made_in(tmp_path)
+    Celeriac(app)
+    serve_console(app, "/ops")
+    assert "CONSOLE-072" in app.test_client().get("/ops/failures").text
 
 
 @pytest.mark.parametrize("may", [frozenset(), frozenset({"discard"})])
@@ -77,7 +101,7 @@ def test_url_prefix_works_whether_or_not_the_proxy_strips_it(console, path):
 def test_each_page_and_button_is_described_for_programs(tmp_path):
     plan = made_in(tmp_path)
     client = TestClient(
-        asgi(plan, lambda: app_of(plan)),
+        asgi(plan, lambda: app_of(plan), lambda _: Actor("ann")),
         base_url="http://127.0.0.1",
         client=("127.0.0.1", 1),
         follow_redirects=False,

@@ -73,6 +73,18 @@ def test_sign_in_returns_to_the_requested_page_with_the_permissions_of_the_plan(
     assert asked.get("/failures", headers=HTML).status_code == 303
 
 
+def test_copied_cookie_is_refused_by_every_console_after_signing_out(console):
+    own, other, second_browser = console(), console(), console()
+    sign_in(own, "1")
+    sign_in(second_browser, "1")
+    copied = {"cookie": f"celeriac_session={own.cookies['celeriac_session']}"}
+    assert other.get("/audit", headers=copied).status_code == 200
+    own.post("/signout")
+    for client in (own, other):
+        assert client.post("/queues/low/pause", json={}, headers=copied).status_code == 401
+    assert second_browser.get("/audit").status_code == 200
+
+
 @pytest.mark.parametrize("allow", [(), ("@hop.example", "@example", "group:sales", "ic@shop.example")])
 def test_an_account_that_the_plan_does_not_name_is_rejected(console, allow):
     client = console(allow=allow)
