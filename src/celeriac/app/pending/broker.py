@@ -39,7 +39,6 @@ from celeriac.transports.admin import (
     is_control_or_event_queue,
     name_consumer_after_its_worker,
 )
-from celeriac.transports.driver import SlowlyPurgingChannel
 from celeriac.transports.generic import broker_unreachable_error, summarize_error
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.registry import load_driver, open_admin
@@ -243,24 +242,17 @@ class BrokerPendingStore:
         if names:
             yield from move_messages_between_brokers(self._load_app(), target, names, count_movable)
 
-    def purge_queue(self, queue: str, *, spares_new_tasks: bool = False) -> int:
+    def purge_queue(self, queue: str) -> int:
         """Delete a queue's remaining messages without recording anything, and return their number.
 
         This is for messages that `remove` leaves: those that are not tasks, those that this process cannot
         decode, and all messages of a broker that does not support `remove`.
-
-        Args:
-            queue: The queue's name.
-            spares_new_tasks: On SQS, delete only the ready messages. Removing the others takes a minute, in which
-                SQS can also delete new tasks.
         """
         remaining = sum(state.ready + (state.delayed or 0) for state in self._nonempty_queues(queue))
-        # SQS counts a task with a long delay as in flight.
-        if not (remaining or self._capabilities.purges_slowly):
+        # The counts of SQS are approximate.
+        if not (remaining or self._capabilities.hides_delayed):
             return 0
         with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
-            if spares_new_tasks and isinstance(channel, SlowlyPurgingChannel):
-                return channel.purge_ready_messages(queue)
             purged = int(channel.queue_purge(queue) or 0)
         # kombu's own SQS transport returns the sum of ten counts.
         return purged if self._capabilities.is_ours else min(purged, remaining)
