@@ -57,7 +57,7 @@ def test_a_frozen_store_causes_an_error_response_and_the_route_recovers(console,
     client, thawed = console(), threading.Event()
     with monkeypatch.context() as frozen:
         frozen.setattr("celeriac.console.deadline.REQUEST_TIMEOUT_S", 0.05)
-        frozen.setattr("celeriac.records.Audit.find", lambda *_: thawed.wait(60) and [])
+        frozen.setattr("celeriac.records.AuditLog.find", lambda *_: thawed.wait(60) and [])
         frozen.setattr("celeriac.control.policies.pausing.pause", lambda *_: thawed.wait(60))
         responses = [client.get("/audit", headers=JSON) for _ in range(10)]
         action = client.post("/queues/low/pause", json={})
