@@ -188,9 +188,11 @@ def test_an_event_is_sent_from_a_browser(project, monkeypatch):
     eventually(lambda: lines(shop, "ran") == ["{'ok': 1}"])
 
 
-def test_check_warns_if_only_one_host_has_the_checkpoints(project):
+def test_check_refuses_steps_if_only_one_host_would_have_the_checkpoints(project):
     broker = 'name = "shop"\nbroker = "amqp://127.0.0.1:1//"'
-    shop = project(plan=PLAN.replace('name = "shop"', broker), tasks=TASKS)
-    assert "PLAN-290 the checkpoints of shop.approve" in shop.celeriac("check").stderr
+    shop = project(
+        plan=PLAN.replace('name = "shop"', broker), tasks=TASKS, environ={"CELERIAC_COORDINATION": ""}
+    )
+    assert "PLAN-860 the policies or steps of shop.approve" in shop.celeriac("check").stderr
     shop.write("celeriac.toml", PLAN)
-    assert "PLAN-290" not in shop.celeriac("check").stderr
+    assert "PLAN-860" not in shop.celeriac("check").stderr

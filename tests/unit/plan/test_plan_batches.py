@@ -54,8 +54,7 @@ def test_compatible_options_are_accepted():
     assert not codes(Policy(batch=BATCH, key="row", concurrency=1, rate="10/s", expires=HOUR * 2))
 
 
-def test_limited_broker_or_backend_gets_a_warning():
-    assert codes(Policy(batch=BATCH), broker="amqp://localhost") == {"PLAN-242"}
+def test_limited_backend_gets_a_warning():
     assert codes(Policy(batch=BATCH), results="rpc://") == {"PLAN-243"}
 
 

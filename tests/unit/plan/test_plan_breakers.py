@@ -51,15 +51,6 @@ def test_a_name_that_no_store_could_carry_is_refused():
     assert codes(a=Policy(breaker=Breaker(name="s" * 101))) == ["PLAN-074"]
 
 
-def test_a_breaker_that_other_machines_cannot_share_is_warned_of():
-    policies = {"a": Policy(breaker=SMTP)}
-    for broker in ("amqp://h", "sentinel://h"):
-        (problem,) = check(Plan(tasks=policies, broker=broker))
-        assert (problem.code, problem.severity) == ("PLAN-073", "warning")
-    assert check(Plan(tasks=policies, broker="amqp://h", coordination="redis://h")) == []
-    assert check(Plan(tasks=policies, broker="redis://h")) == []
-
-
 def test_a_task_with_a_key_is_asked_whether_keys_share_its_breaker():
     (problem,) = check(Plan(tasks={"a": Policy(key="customer", concurrency=1, breaker=SMTP)}))
     assert (problem.code, problem.severity) == ("PLAN-166", "warning")

@@ -65,14 +65,6 @@ def test_a_rate_is_read_from_a_file_and_a_bad_one_is_named_with_its_line(tmp_pat
         read_plan(path, environ={})
 
 
-def test_a_rate_that_other_machines_cannot_share_is_warned_of():
-    policies = {"a": Policy(rate="10/s")}
-    (problem,) = check(Plan(tasks=policies, broker="amqp://h"))
-    assert (problem.code, problem.severity) == ("PLAN-161", "warning")
-    assert check(Plan(tasks=policies, broker="amqp://h", coordination="redis://h")) == []
-    assert check(Plan(tasks=policies, broker="redis://h")) == []
-
-
 def test_an_editor_knows_the_form_of_a_rate_and_takes_a_variable():
     policy = json_schema()["properties"]["tasks"]["additionalProperties"]["properties"]["rate"]
     *texts, switched_off = policy["anyOf"]

@@ -53,8 +53,3 @@ def test_conflicting_options_are_rejected(policy, code):
 )
 def test_compatible_options_are_accepted(policy):
     assert not codes(policy)
-
-
-def test_sqlite_store_cannot_be_shared_between_machines():
-    plan = Plan(broker="amqp://localhost", tasks={"a": Policy(unique=Unique())})
-    assert "PLAN-235" in {each.code for each in check(plan)}
