@@ -1,4 +1,4 @@
-"""The console asks before it replays a dead letter that has warnings."""
+"""The console holds back a dead letter that has warnings, until a user chooses to replay it anyway."""
 
 import json
 
@@ -6,6 +6,7 @@ import pytest
 
 from applications.console import keep, letter, press, record
 from celeriac.console.pages.workflows import draw_workflow
+from celeriac.control.actions import rerunning
 from celeriac.control.listing.workflows import Node, Workflow
 from celeriac.plan import Records
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
@@ -43,20 +44,21 @@ def test_the_page_of_a_task_asks_only_if_it_has_a_warning(client):
 
 
 def test_a_form_that_has_not_shown_the_warning_replays_nothing(client):
-    refusal = client.post("/tasks/task-0001/replay", json={"skip_warned": True})
+    refusal = client.post("/tasks/task-0001/replay", json={"args": "[1]"})
     assert (refusal.status_code, WARNING in refusal.text) == (400, True)
     assert states(client) == ["waiting", "waiting"]
+    assert client.app.state.site.context.letters.find("letter-0001").edited_at is None
 
 
 def test_the_api_replays_a_task_and_returns_its_warnings(client):
     [shown] = client.get("/tasks/task-0001", headers=JSON).json()["replay_warnings"]
-    assert client.post("/tasks/task-0001/replay", json={}).json()["data"]["warnings"] == [shown]
+    assert client.post("/tasks/task-0001/replay", json={"anyway": True}).json()["data"]["warnings"] == [shown]
     assert "4242" not in shown["sentence"]
     assert states(client) == ["replayed", "waiting"]
 
 
 def test_the_api_counts_the_warned_tasks_of_a_bulk_replay(client):
-    path = client.post("/tasks/replay", json={"all": True}).json()["at"]
+    path = client.post("/tasks/replay", json={"all": True, "anyway": True}).json()["at"]
     assert "1 of those has warnings" in finished(client, path).text
     assert states(client) == ["replayed", "replayed"]
 
@@ -64,18 +66,36 @@ def test_the_api_counts_the_warned_tasks_of_a_bulk_replay(client):
 def test_a_bulk_replay_skips_the_warned_tasks_and_then_asks_about_them(client):
     started = press(client, client.get("/tasks?state=dead").text, "Replay all")
     page = finished(client, started.headers["location"]).text
-    assert "1 task with warnings was skipped" in page
+    assert "1 task was held back" in page
     assert WARNING in page
     assert states(client) == ["waiting", "replayed"]
     finished(client, press(client, page, "Replay anyway").headers["location"])
     assert states(client) == ["replayed", "replayed"]
 
 
+def test_the_api_holds_back_the_warned_tasks_of_a_bulk_replay(client):
+    finished(client, client.post("/tasks/replay", json={"all": True}).json()["at"])
+    assert states(client) == ["waiting", "replayed"]
+
+
+def test_running_a_discarded_task_again_is_held_back_like_its_replay(client, monkeypatch):
+    sent = []
+    monkeypatch.setattr(rerunning, "find_original_call", lambda *_: "the call")
+    monkeypatch.setattr(rerunning, "send_new_task", lambda *arguments: sent.append(arguments[-1]) or "copy")
+    client.post("/tasks/task-0001/discard", json={})
+    refusal = client.post("/tasks/task-0001/rerun", json={})
+    assert (refusal.status_code, WARNING in refusal.text, sent) == (400, True, [])
+    page = client.get("/tasks/task-0001").text
+    assert (WARNING in page, "Run again anyway" in page) == (True, True)
+    press(client, page, "Run again")
+    assert sent == ["the call"]
+
+
 def test_a_group_of_failures_counts_its_warned_tasks(client):
     [group] = client.get("/failures", headers=JSON).json()["faults"]["faults"]
     page = client.get(f"/failures/{group['id']}").text
-    assert "1 dead task has warnings" in page
-    assert "Replay them too" in page
+    assert "1 dead task is held back" in page
+    assert "Replay them anyway" in page
 
 
 def test_the_graph_shows_an_errback_also_after_the_replay(client):
@@ -87,7 +107,7 @@ def test_the_graph_shows_an_errback_also_after_the_replay(client):
     described = Description(True, 1.0, "shop.import_row", root_id="task-0001")
     record(client.plan, Run(task_id="task-0001", history=events, description=described))
     assert WARNING in client.get("/workflows/task-0001").text
-    client.post("/tasks/task-0001/replay", json={})
+    client.post("/tasks/task-0001/replay", json={"anyway": True})
     page = client.get("/workflows/task-0001").text
     assert (">shop.refund</text>" in page, "errback, called" in page, WARNING in page) == (True, True, False)
 
