@@ -94,7 +94,7 @@ def many_items(system):
     job = client.post("/imports", json=["1 Late St"]).json()
     eventually(lambda: client.get(f"/imports/{job}").json() == {"imported": 0, "failed": ["1 Late St"]})
     (letter,) = eventually(lambda: operator.dead_letters(task=import_row.name))
-    eventually(lambda: [warning.kind for warning in operator.replay_warnings(letter.id)] == ["caller"])
+    assert operator.replay_warnings(letter.id) == []
     stand_ins.restore("geocoder.test")
     system.celeriac("dead", "replay", "--task", import_row.name, "--yes")
     eventually(lambda: "1 Late St" in read_column(select(Place.address)))
@@ -177,7 +177,9 @@ def nightly_pipeline(system):
     # The first night is backfilled, so the replay must leave it out.
     backfill("2026-03-02", "2026-03-02")
     eventually(lambda: "/days/2026-03-01" in reported())
-    system.celeriac("dead", "replay", "--task", load_sales.name, "--yes")
+    outcome = operator.replay([letter.id for letter in operator.dead_letters(task=load_sales.name)])
+    assert len(outcome.skipped) == 1
+    operator.discard(outcome.skipped)
     eventually(lambda: "/days/2026-03-02" in reported())
     backfill("2026-03-02", "2026-03-04")
     system.celeriac("schedule", "run", "nightly")
