@@ -259,6 +259,14 @@
     for (const section of all("details:has(.confirm[open])")) section.open = true;
   }
 
+  // The server acts once on the forms of one page id. Live updates and the Back button must not change that id.
+  const isRevisit = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
+  const pageId = (isRevisit && history.state?.pageId) || crypto.getRandomValues(new Uint32Array(4)).join("-");
+  history.replaceState({ pageId }, "");
+  document.addEventListener("submit", ({ target }) => {
+    if (target.elements._once) target.elements._once.value = pageId;
+  });
+
   enhance(document.getElementById("main"));
   formatTimes();
   setInterval(formatTimes, 1000);
