@@ -78,7 +78,7 @@ assert errbacks().count("chord") == 1, errbacks()
 Path("fixed").write_text("10")
 
 def replay():
-    subprocess.run(["celeriac", "dead", "replay", "--all", "--yes"], check=False)
+    subprocess.run(["celeriac", "dead", "replay", "--all", "--yes", "--anyway"], check=False)
     time.sleep(0.5)
     return set(states().values()) == {"SUCCESS"}
 
