@@ -150,6 +150,12 @@ waiter.delay()
 """
     assert shop.start(sys.executable, "-c", code).wait(within=60) == 0
     ids = wait_for_workflows(shop, {"hold → note": "running", "note → flaky": "waiting", "waiter": "waiting"})
+    children = get(shop, f"/tasks/{ids['waiter']}")["children"]
+    assert [child["task"] for child in children] == ["note", "note"]
+    assert (
+        children[1]["id"] in shop.client.get(f"/tasks/{ids['waiter']}", headers={"accept": "text/html"}).text
+    )
+    assert children[1]["id"] in shop.celeriac("why", ids["waiter"]).stdout
     assert outcome(shop, start_action(shop, ids["waiter"], "cancel")) == ("done", 1, 1, 0)
     assert outcome(shop, start_action(shop, ids["note → flaky"], "cancel")) == ("done", 3, 3, 0)
     # A thread cannot be interrupted, so `hold` goes on and sends its next steps.
