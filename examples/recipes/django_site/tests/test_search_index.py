@@ -9,7 +9,6 @@ import celeriac
 from tests.base import RecipeTest
 
 
-@transaction.atomic
 def save(pk, name):
     Product(pk=pk, name=name).save()
 
