@@ -53,7 +53,8 @@ def test_a_name_that_no_store_could_carry_is_refused():
 
 def test_a_task_with_a_key_is_asked_whether_keys_share_its_breaker():
     (problem,) = check(Plan(tasks={"a": Policy(key="customer", concurrency=1, breaker=SMTP)}))
-    assert (problem.code, problem.severity) == ("PLAN-166", "warning")
+    assert (problem.code, problem.severity) == ("PLAN-166", "error")
+    assert 'breaker = { name = "smtp", per_key = false }' in problem.fix
     shared = Policy(key="customer", concurrency=1, breaker=Breaker(name="smtp", per_key=False))
     assert codes(a=shared, b=Policy(breaker=SMTP)) == []
     assert codes(a=Policy(key="customer", breaker=Breaker(name="smtp", per_key=True))) == []
