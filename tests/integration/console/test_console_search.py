@@ -32,7 +32,7 @@ concurrency = 1
 [tasks.guarded]
 breaker = { name = "smtp", failures = 1, cool_down = "1h" }
 [tasks.debounced]
-debounce = { quiet = "1h" }
+debounce = { quiet = "1h", key = "" }
 [tasks.batched]
 batch = { size = 100, wait = "1h" }
 """

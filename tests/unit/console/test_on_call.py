@@ -102,7 +102,7 @@ def test_task_that_a_stock_worker_holds_until_it_is_due_is_scheduled(console):
 
 def test_debounced_task_shows_the_call_that_will_run_and_refuses_an_edit_that_would_be_lost(console):
     client = console(
-        records=FULL, tasks={"shop.import_row": Policy(debounce=Debounce(quiet=timedelta(hours=1)))}
+        records=FULL, tasks={"shop.import_row": Policy(debounce=Debounce(quiet=timedelta(hours=1), key=""))}
     )
     task = app_of(client.plan).tasks["shop.import_row"]
     path = f"/tasks/{task.delay(10).id}"

@@ -35,7 +35,6 @@ def test_fair_and_ordered_need_their_limits(policy, limits, codes):
     assert codes_of(policy, limits) == codes
 
 
-@pytest.mark.parametrize(("is_ordered", "expected"), [(True, [("PLAN-219", "warning")]), (False, [])])
-def test_a_spool_gets_a_warning_beside_ordered_tasks(is_ordered, expected):
-    plan = Plan(tasks={"shop.*": Policy(concurrency=1, ordered=is_ordered)}, sending=Sending(spool=Spool()))
-    assert [(problem.code, problem.severity) for problem in check(plan)] == expected
+def test_a_spool_is_accepted_beside_ordered_tasks():
+    plan = Plan(tasks={"shop.*": Policy(concurrency=1, ordered=True)}, sending=Sending(spool=Spool()))
+    assert [(problem.code, problem.severity) for problem in check(plan)] == []
