@@ -17,7 +17,7 @@ _digests:
   "Dockerfile": 6edea28f4f1dafa98bdf51effd0777f7e1ac52bd
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": c9a9d15b13ee904d55d614c2b5f6d3d324aacc57
-  "celeriac.toml": b0844923e5ada6a189a263ee622566659230ab35
+  "celeriac.toml": 3aa78103dcb2c94c3bde736dfa718ed6d9aedc17
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
   "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
