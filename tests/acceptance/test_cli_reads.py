@@ -128,7 +128,7 @@ def test_status_works_when_the_records_are_unusable(shop):
     send(shop, "shop.add", "1")
     shop.write(".celeriac/records.db", "no database at all, and longer than the head of one " * 9)
     status = shop.celeriac("status")
-    assert status.returncode == 0
+    assert status.returncode == 1
     assert "default has 1 pending task and no worker" in status.stdout
     assert status.stderr.strip().startswith("RECORD-")
 
