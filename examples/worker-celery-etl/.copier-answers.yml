@@ -17,7 +17,7 @@ _digests:
   "Dockerfile": 6edea28f4f1dafa98bdf51effd0777f7e1ac52bd
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": c9a9d15b13ee904d55d614c2b5f6d3d324aacc57
-  "celeriac.toml": 3aa78103dcb2c94c3bde736dfa718ed6d9aedc17
+  "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
   "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
@@ -33,7 +33,7 @@ _digests:
   "src/config.py": 8d2349a382ad68d6c0e5cd92265cc67e239294e1
   "src/files.py": 901a20bcb04abc973d4782c897dc4cba01e42e4b
   "src/progress.py": 5585c799bafb0e31af02dee7be9f45a60dff3a60
-  "src/tables.py": 90b499b282102547dc357015b4f04f37faeed1a9
+  "src/tables.py": b51dfc977f8e3c85a6e53b736d195b355eae7b08
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
   "src/tasks/cleanup_tasks.py": 935f49d91558f41fd7938d8587085c510d6afde5
   "src/tasks/etl_tasks.py": b6d9b59f8e37b527b7164bdf03ceb338086b4810
@@ -48,6 +48,6 @@ _digests:
   "src/workflows/data_pipeline.py": 3eb5f8961804f618123d7efdb720713252935423
   "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
   "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
-  "tests/test_tables.py": 4c03f1d14dd08bf5a253fdc207ec985a55beb593
+  "tests/test_tables.py": 9e14f9685cec6713b738ed2f5afb4f38a729db30
   "tests/test_tasks.py": 0cfeef5bd8c43fc7d3c980771d630f705c8a2057
   "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4
