@@ -69,6 +69,4 @@ def test_empty_flower_variable_counts_as_unset(monkeypatch):
     monkeypatch.setenv("FLOWER_BASIC_AUTH", "")
     # This check is the first to parse Flower's variables.
     with pytest.raises(AppError, match="APP-069"):
-        run_flower(
-            celeriac.create_app(PLAN), PLAN, Flower(address="0.0.0.0:5555"), lambda: None, require_auth=True
-        )
+        run_flower(celeriac.create_app(PLAN), PLAN, Flower(address="0.0.0.0:5555"), lambda: None)

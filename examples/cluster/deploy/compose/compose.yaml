@@ -338,7 +338,7 @@ services:
   # [flower]
   celery-flower:
     image: catalogue:latest
-    command: [celeriac, flower, --require-auth, --address, 0.0.0.0:5555]
+    command: [celeriac, flower, --address, 0.0.0.0:5555]
     environment: *environment
     init: true # reaps orphaned processes
     restart: unless-stopped

@@ -240,7 +240,7 @@ services:
   # [flower]
   flower-heavy:
     image: showcase:latest
-    command: [celeriac, flower, heavy, --require-auth, --address, 0.0.0.0:5001]
+    command: [celeriac, flower, heavy, --address, 0.0.0.0:5001]
     environment: *environment
     init: true # reaps orphaned processes
     restart: unless-stopped
