@@ -83,18 +83,19 @@ def test_dry_run_previews_and_replay_performs_the_action(console):
 
 def test_task_can_be_sent_again_with_other_arguments(console):
     asked = console()
-    keep(asked.plan, letter(1, kwargs={"source": "b", "password": "geheim-77"}))
+    keep(asked.plan, letter(1, kwargs={"source": {"password": "geheim-77"}}))
     call = asked.get("/tasks/task-0001/edit", headers=JSON)
     assert "geheim-77" not in call.text
     assert "geheim-77" in asked.get("/tasks/task-0001/edit").text, "a form gives back what it was given"
     wrong = asked.post("/tasks/task-0001/replay", json={"args": "[1,"})
     assert (wrong.status_code, wrong.json()["error"]["code"]) == (400, "CONSOLE-017")
+    assert "does not take these arguments" in asked.post("/tasks/task-0001/replay", json={"args": []}).text
     assert states(asked.plan) == ["waiting"]
     sent = asked.post("/tasks/task-0001/replay", json={"args": [{"sku": 7}]})
     assert sent.json()["data"] == {"letter": "letter-0001", "edited": True}
     with open_searchable_admin(asked.plan) as view:
         (mention,) = view.search_messages('{"sku": 7}')
-    assert json.loads(mention.body)[1] == {"source": "b", "password": "geheim-77"}
+    assert json.loads(mention.body)[1] == {"source": {"password": "geheim-77"}}
     again = asked.post("/tasks/task-0001/replay", json={})
     assert again.json()["error"]["code"] == "LETTER-020"
 
