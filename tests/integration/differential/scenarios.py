@@ -248,7 +248,8 @@ def termination(worker):
     worker.start(late, "stamped", "gil", stamped_headers=["team"], team="red")
     worker.active(1)
     worker.control("revoke_by_stamped_headers", {"team": "red"}, terminate=True, signal="SIGKILL")
-    worker.control("revoke", "revoked before sending")
+    # Without a destination, the revocation would be stored, and would spare a call that is sent after it.
+    worker.control("revoke", "revoked before sending", destination=[worker_name(worker)])
     worker.run(late, "revoked before sending", "succeed")
     time.sleep(3.5)
     for gate in ("cleaned", "kill", "stamped"):
