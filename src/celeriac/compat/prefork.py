@@ -56,6 +56,11 @@ def child_of(pool: Any, pid: int) -> object:
     return pool._process_by_pid(pid)[0]
 
 
+def size_of(pool: Any) -> int:
+    """Return the number of children that a billiard pool is meant to have."""
+    return int(pool._processes)
+
+
 def job_pipe_of(child: Any) -> int:
     """Return the descriptor from which a child of a billiard pool reads its jobs."""
     descriptor: int = child.inq._reader.fileno()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import threading
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["cached_property", "cancel_awaited_subtasks"]
+__all__ = ["cached_property", "cancel_awaited_subtasks", "restart_listener", "thread_of_listener"]
 
 if TYPE_CHECKING:
     from functools import cached_property
@@ -48,3 +49,15 @@ def cancel_awaited_subtasks(coroutine: object) -> None:
         elif module == "asyncio.tasks" and frame.f_code.co_name == "wait_for" and "waiter" in variables:
             variables["fut"].cancel()  # Since Python 3.12, it awaits the coroutine without a task.
         coroutine = getattr(coroutine, "cr_await", None)
+
+
+def thread_of_listener(listener: Any) -> threading.Thread | None:
+    """Return the thread of a logging `QueueListener`, or None if it has not been started or has been stopped."""
+    thread: threading.Thread | None = getattr(listener, "_thread", None)
+    return thread
+
+
+def restart_listener(listener: Any) -> None:
+    """Start a logging `QueueListener` whose thread has died. Since Python 3.13, `start` alone refuses that."""
+    listener._thread = None
+    listener.start()
