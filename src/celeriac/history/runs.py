@@ -412,6 +412,18 @@ def redacted_arguments(written: str) -> str:
     return "".join(pieces)
 
 
+def mask_all_values(written: str, *, keeps_booleans: bool = False) -> str:
+    """Mask the `repr` of arguments like `redacted_arguments`, and their numbers and booleans as well."""
+
+    def mask(token: re.Match[str]) -> str:
+        is_boolean = token[0] in ("True", "False")
+        if token.lastgroup == "number" or (is_boolean and not keeps_booleans):
+            return "…"
+        return token[0]
+
+    return _TOKEN.sub(mask, redacted_arguments(_truncate_arguments_repr(written)))
+
+
 def label_masked_values(written: str, *, is_call: bool = False) -> str:
     """Return stored arguments or a result for people to read, saying what is hidden and whether the end is missing.
 
