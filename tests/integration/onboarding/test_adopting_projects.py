@@ -702,6 +702,19 @@ def test_one_app_under_two_names_keeps_its_workers_and_a_variable_for_each_url(p
 
 
 @pytest.mark.full
+def test_second_service_that_shares_the_apps_module_is_a_difference(place):
+    place.write("common.py", MINIMAL)
+    for service in ("billing", "mailing"):
+        place.write(f"{service}.py", f"from common import app\napp.conf.task_default_queue = '{service}'\n")
+    place.write("Procfile", "a: celery -A billing worker\nb: celery -A mailing worker\n")
+    done = place.celeriac("adopt", "--json", "-A", "billing", within=240)
+    assert done.returncode == 1, done.stdout + done.stderr
+    report = json.loads(done.stdout)
+    assert [pool["sources"] for pool in report["pools"]] == [["Procfile:1"]]
+    assert "the worker of mailing at Procfile:2" in [it["what"] for it in report["differences"]]
+
+
+@pytest.mark.full
 def test_tls_settings_beside_a_bare_url_are_no_difference(place):
     place.environ["REDIS_URL"] = "rediss://127.0.0.1:1/0"
     place.write(
