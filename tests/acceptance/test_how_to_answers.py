@@ -131,21 +131,22 @@ def test_task_is_sent_over_http(project):
         assert client.get(f"/tasks/{task_id}").status_code == 200
 
 
-def test_customer_is_found_and_their_discarded_letter_expires(project, eventually):
-    plan, customer = PLAN + shown("erase-data.md", "toml"), "ann@example.org"
-    shop = project(plan=plan)
+def test_customer_is_erased_by_key(project, eventually):
+    plan, customer = PLAN + shown("erase-data.md", "toml").replace("shop.*", "shop.fail"), "ann@example.org"
+    shop = project(plan=plan.replace('key = "customer"', 'key = "message"'))
     up = shop.start_celeriac("up")
     up.wait_for_log("ready: ")
-    task_id = shop.celeriac("send", "shop.fail", customer).stdout.strip()
+    shop.celeriac("send", "shop.fail", customer)
 
     def found() -> list[bool]:
         commands = (("dead", "export", "--state", "all"), ("runs", "--text", customer, "--json"))
         return [customer in shop.celeriac(*command).stdout for command in commands]
 
     eventually(lambda: all(found()), within=60, every=1)
-    assert shop.celeriac("dead", "discard", task_id, "--yes").returncode == 0
     up.stop()
+    assert shop.celeriac("erase", "--key", customer).returncode == 2
+    assert "Would erase 1 task." in shop.celeriac("erase", "--key", customer, "--dry-run").stdout
     assert all(found())
-    shop.write("celeriac.toml", plan.replace('"7d"', '"1s"'))
-    shop.start_celeriac("recorder")
-    eventually(lambda: not any(found()), within=90, every=2)
+    erased = shop.celeriac("erase", "--key", customer, "--yes")
+    assert (erased.returncode, erased.stdout) == (0, "Erased 1 task.\n"), erased.stderr
+    assert not any(found())
