@@ -6,7 +6,7 @@ import functools
 import threading
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["cached_property", "cancel_awaited_subtasks", "restart_listener", "thread_of_listener"]
+__all__ = ["cached_property", "restart_listener", "thread_of_listener"]
 
 if TYPE_CHECKING:
     from functools import cached_property
@@ -34,21 +34,6 @@ else:
                 vars(instance)[self.attrname] = value
                 return value
             return vars(instance).setdefault(self.attrname, value)
-
-
-def cancel_awaited_subtasks(coroutine: object) -> None:
-    """Cancel the asyncio tasks for which a suspended coroutine is waiting in a `TaskGroup` or in `wait_for`.
-
-    Those two cancel their tasks only for a `CancelledError`, and abandon them if another exception is thrown in.
-    """
-    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
-        module, variables = frame.f_globals.get("__name__"), frame.f_locals
-        if module == "asyncio.taskgroups":
-            for task in list(getattr(variables.get("self"), "_tasks", ())):
-                task.cancel()
-        elif module == "asyncio.tasks" and frame.f_code.co_name == "wait_for" and "waiter" in variables:
-            variables["fut"].cancel()  # Since Python 3.12, it awaits the coroutine without a task.
-        coroutine = getattr(coroutine, "cr_await", None)
 
 
 def thread_of_listener(listener: Any) -> threading.Thread | None:
