@@ -82,7 +82,7 @@ class Page(msgspec.Struct):
 @pytest.mark.parametrize("fields", [{}, {"records": Records()}])
 def test_a_field_without_a_mark_is_hidden_from_a_viewer(fields):
     page = Page("shop.add", 3, SECRET, {"a": (TaskDescription(args=f"(7, '{SECRET}')", claim=SECRET),)})
-    hidden = Page("shop.add", 3, "(hidden)", {"a": (TaskDescription(args="(7, '…15')", claim="(hidden)"),)})
+    hidden = Page("shop.add", 3, "(hidden)", {"a": (TaskDescription(args="(…, '…15')", claim="(hidden)"),)})
     assert rules_for("viewer", **fields).visible(page, is_revealed=True) == hidden
     assert rules_for("admin", **fields).visible(page, is_revealed=True) == page
 
