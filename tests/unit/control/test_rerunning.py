@@ -1,6 +1,7 @@
 """Run again sends the call that the worker received, or nothing."""
 
 import time
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
@@ -9,6 +10,7 @@ from celery.worker.request import Request
 from applications import typical
 from applications.console import app_of, plan_in
 from celeriac.control.actions.rerunning import rerun_task
+from celeriac.control.letters import DeadLetterService
 from celeriac.errors import ConsoleError
 from celeriac.history.calls import encode_call
 from celeriac.history.runs import run_from_event
@@ -48,10 +50,16 @@ def record_run(app, args, kwargs=None, *, worker_allows="full", recorder_allows=
     return original, RunRecord(run=run, outcome=compute_run_outcome(run))
 
 
+def rerun(app, task_id, record):
+    plan = app.celeriac.plan
+    with closing(DeadLetterService(plan, lambda: app)) as letters:
+        rerun_task(plan, app, letters, task_id, record)
+
+
 def run_again(app, args, kwargs=None, **options):
     """Record a task, run it again, and return both requests."""
     original, record = record_run(app, args, kwargs, **options)
-    rerun_task(app.celeriac.plan, app, original.id, record)
+    rerun(app, original.id, record)
     return original, receive(app)
 
 
@@ -111,5 +119,5 @@ def test_call_that_the_history_hides_is_not_recorded_and_is_refused(app, args, k
     [receipt] = [event for event in record.run.history if event.state == "received"]
     assert receipt.detail is None or receipt.detail.call is None
     with pytest.raises(ConsoleError, match="CONSOLE-048"):
-        rerun_task(app.celeriac.plan, app, original.id, record)
+        rerun(app, original.id, record)
     assert take_all(app, "low") == []
