@@ -55,6 +55,7 @@ def test_mounted_console_does_not_trust_a_local_connection(tmp_path, auth, statu
     ):
         assert reply.status_code == status
         assert ("CONSOLE-072" in reply.text) == (not auth)
+    assert site.get("/ops/openapi.json", auth=("ann", "secret")).status_code == 200
     console.state.site.close()
 
 
