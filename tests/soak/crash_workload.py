@@ -26,10 +26,11 @@ SENDS_PER_S = 12
 #: Half of the killed workers are `solo`, which starts fastest.
 POOLS = ("solo", "threads", "solo", "processes", "solo", "prefork")
 _OWN_PACKAGES = (
-    "app backends cli compat coordination deadletters flow observe pools publish records stores tasks worker"
+    "app backends cli compat coordination deadletters executors flow observe publish records stores tasks "
+    "transports.postgres worker"
 )
 PRELOADED_PACKAGES = (
-    *(f"celeriac.{name}" for name in (*_OWN_PACKAGES.split(), "transports.postgres")),
+    *(f"celeriac.{name}" for name in _OWN_PACKAGES.split()),
     *(f"celery.{name}" for name in ("app", "apps", "bin", "events", "fixups", "loaders", "utils", "worker")),
     *(
         "kombu.utils",
