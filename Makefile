@@ -34,7 +34,7 @@ LOWEST := build/celery-lowest
 CELERY ?= 5.6
 APPLICATION_ENV := build/celery-$(CELERY)
 LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
-	tests/unit/app tests/unit/compat/test_compat_celery.py tests/unit/compat/test_prefork.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
+	tests/unit/app tests/unit/internals/test_celery_wrappers.py tests/unit/internals/test_prefork.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
 	$(addprefix tests/integration/,tasks/test_typed_tasks.py tasks/test_permanent_failures.py) \
 	$(addprefix tests/integration/,publish/test_sending_many.py backends/test_results_worker.py) \
 	tests/integration/transports/sqs/test_sqs_transport.py::test_unreadable_message_is_dead_lettered_and_the_next_is_delivered \

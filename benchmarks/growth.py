@@ -31,12 +31,12 @@ from applications.console import relax_timeouts
 from benchmarks.features.console import fetch_page, fill_records, settled_cpu_s
 from celeriac.app import create_app
 from celeriac.cli.main import run
+from celeriac.connections.sql import open_connection, open_engine
 from celeriac.console.menu import ENTRIES
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest
 from celeriac.flow import get_flow_control
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore
-from celeriac.stores.sql import open_connection, open_engine
 from servers.postgres_server import DISPOSABLE, running_postgres
 from servers.redis_server import free_port, running_redis
 from support.backlogs import add_backlog, add_overdue_keys

@@ -14,9 +14,9 @@ from importlib.metadata import version
 from pathlib import Path
 
 import celeriac
-from celeriac.compat.source_digests import source_digest
+from celeriac.fast_paths.source_digests import source_digest
 
-RECORD = Path(__file__).resolve().parents[1] / "tests/unit/compat/overridden_methods.json"
+RECORD = Path(__file__).resolve().parents[1] / "tests/unit/internals/overridden_methods.json"
 LIBRARIES = ("amqp", "billiard", "celery", "kombu")
 #: Importing these runs a program, or needs Alembic or a configured Django project.
 _NOT_IMPORTED = ("celeriac.__main__", "celeriac.integrations.django.", "celeriac.records.migrations.")

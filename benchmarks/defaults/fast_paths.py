@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS, Figures, running_system
 from benchmarks.defaults.workloads import ALL_WORKLOADS
-from celeriac.compat.source_digests import VARIABLE
 from celeriac.doctor.readings.fast_paths import MODULES
+from celeriac.fast_paths.source_digests import VARIABLE
 
 ROUNDS = 15
 SCALE = 0.25

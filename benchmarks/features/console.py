@@ -25,13 +25,13 @@ from applications.console import letter
 from benchmarks.tuned.systems import PROGRAMS
 from celeriac import send_many
 from celeriac.app import create_app
+from celeriac.connections.sql import open_connection, open_engine
 from celeriac.plan import read_plan
 from celeriac.records import DeadLetterStore, Description, LetterFilter, Run, RunEvent, RunStore
 from celeriac.records.schema import letters as letters_table
 from celeriac.records.schema import runs as runs_table
 from celeriac.records.stats import STORED_PERIODS, task_stats
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
-from celeriac.stores.sql import open_connection, open_engine
 from servers.postgres_server import running_postgres
 from servers.redis_server import free_port
 

@@ -13,10 +13,10 @@ import pytest
 from redis import Redis
 from sqlalchemy import text
 
+from celeriac.connections.sql import open_engine
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.coordination.sql import tables
 from celeriac.records.database import upgrade_schema
-from celeriac.stores.sql import open_engine
 from support.loops import stopping_endless_loops
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from applications.inline_shop import Shop
 from celeriac import Batch, Plan, Policy, Unique, create_app, tell, wait_for
-from celeriac.app.pending.blocked import BlockedTaskStore
+from celeriac.app.pending_stores.blocked import BlockedTaskStore
 from celeriac.control.policies.limits import read_limit_usage_reports
 from celeriac.coordination.redis.store import RedisCoordination
 from celeriac.coordination.sql.tables import permits

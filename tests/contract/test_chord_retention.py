@@ -9,7 +9,7 @@ from celery import chain, chord
 
 from applications.inline_shop import Shop
 from celeriac.backends.sql import SqlBackend
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.deadletters import chord_retention
 from celeriac.records import DeadLetterStore, LetterFilter
 

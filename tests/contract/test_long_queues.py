@@ -16,7 +16,7 @@ from celery import chord
 from redis import Redis
 
 from applications.console import app_of, keep, letter, plan_in, relax_timeouts, served
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.console.context import ConsoleContext
 from celeriac.control.broker import QueueReader, open_searchable_admin, queues, read_full_server
 from celeriac.control.listing.backlog import read_backlog

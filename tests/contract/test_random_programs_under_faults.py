@@ -22,6 +22,7 @@ from celery.worker import state
 import celeriac
 from applications import random_programs as programs
 from applications.shop import Shop
+from celeriac.connections.redis_scripts import ScriptRunner
 from celeriac.control import cancelling
 from celeriac.errors import CoordinationError, CoordinationUnavailable
 from celeriac.flow.messages import decode_stored_message
@@ -30,7 +31,6 @@ from celeriac.message import TaskMessage
 from celeriac.message.dependencies import split_event
 from celeriac.steps.journals.claimed_journal import ClaimedJournal
 from celeriac.steps.journals.documents import JournalStore
-from celeriac.stores.redis_scripts import ScriptRunner
 from celeriac.tasks import deferring
 from celeriac.worker.revoking import was_revoked_earlier
 

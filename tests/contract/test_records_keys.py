@@ -8,14 +8,14 @@ import pytest
 from sqlalchemy import select
 
 from applications.console import letter
-from celeriac.control.runs import History
-from celeriac.history.runs import run_from_event
+from celeriac.connections.sql import open_engine
+from celeriac.control.history import History
+from celeriac.history.conversion import run_from_event
 from celeriac.message import wire
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, LetterFilter, RunFilter, RunStore
 from celeriac.records.run_keys import run_keys
 from celeriac.records.runs import merge_and_store_runs
-from celeriac.stores.sql import open_engine
 
 
 def run(task_id, key=None, task="shop.sync", at=None):

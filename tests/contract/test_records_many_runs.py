@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.history.runs import run_from_event
+from celeriac.history.conversion import run_from_event
 from celeriac.records import RunFilter, RunStore
 
 RUNS = 100_000
@@ -86,7 +86,7 @@ def test_a_hundred_thousand_runs_are_recorded_listed_and_pruned_quickly(records_
 
 def test_frequent_state_is_estimated_and_rare_one_is_exact(records_url, monkeypatch):
     monkeypatch.setattr("celeriac.records.runs.COUNTED_MAX", 20)
-    monkeypatch.setattr("celeriac.stores.sampling._SAMPLED_ROWS", 30)
+    monkeypatch.setattr("celeriac.connections.sampling._SAMPLED_ROWS", 30)
     with closing(RunStore(records_url)) as runs:
         runs.store_runs(
             run_from_event(told(number, time.time() - 60)[-1], "redacted") for number in range(300)

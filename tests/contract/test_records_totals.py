@@ -11,10 +11,10 @@ import pytest
 from sqlalchemy import Engine, select
 
 from applications.console import letter
+from celeriac.connections.sql import open_engine
 from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.records.letter_totals import has_totals, letter_totals
 from celeriac.records.schema import letters
-from celeriac.stores.sql import open_engine
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_large_fault_has_its_recent_hours(records: DeadLetterStore) -> None:
 
 
 def test_bodies_are_searched_across_pages(records: DeadLetterStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("celeriac.records.records._SEARCHED_AT_ONCE", 3)
+    monkeypatch.setattr("celeriac.records.letters._SEARCHED_AT_ONCE", 3)
     records.insert_letters([letter(n, args=["needle" * (n % 2)], died_at=n // 3) for n in range(20)])
     found = records.find(LetterFilter(mentions="needle"))
     assert [item.id for item in found] == [f"letter-{n:04}" for n in range(19, 0, -2)]

@@ -16,7 +16,7 @@ from celery.result import GroupResult
 import celeriac
 from celeriac.backends import BACKENDS
 from celeriac.backends.redis import consumer
-from celeriac.stores import redis_subscriber
+from celeriac.connections import redis_subscriber
 from celeriac.tasks.typed import waiting
 from faults.network_proxy import NetworkLink
 

@@ -239,7 +239,7 @@ def test_read_only_file_is_reported(tmp_path_factory: pytest.TempPathFactory, tm
 def test_lasting_lock_is_reported_and_a_brief_one_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.stores.sqlite.LOCK_WAIT_S", 0.2)
+    monkeypatch.setattr("celeriac.connections.sqlite.LOCK_WAIT_S", 0.2)
     path = tmp_path / "results.db"
     backend = _backend(path)
     backend.store_result("t", 1, "SUCCESS")

@@ -17,6 +17,7 @@ from psycopg.pq import TransactionStatus
 
 import celeriac
 from applications.inline_shop import Shop
+from celeriac.connections.postgres_connection import PostgresConnection
 from celeriac.coordination import ABSENT, RateSpec, open_coordination
 from celeriac.coordination.permits import (
     ConcurrencyPermitRequest,
@@ -28,7 +29,6 @@ from celeriac.plan import Policy, Queue, SharedLimit, Unique
 from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
 from celeriac.publish.outbox.store import Outbox
-from celeriac.stores.postgres_connection import PostgresConnection
 from servers.pgbouncer_server import running_pgbouncer
 
 LONG = timedelta(minutes=10)
@@ -77,8 +77,8 @@ def trips(monkeypatch):
     monkeypatch.setattr(PostgresConnection, "wait", count)
     monkeypatch.setattr("celeriac.flow.store_timeout.call_with_timeout", lambda call, _: call())
     # These requests depend on how much time has passed.
-    monkeypatch.setattr("celeriac.stores.postgres_pool._TRUSTED_S", 3600)
-    monkeypatch.setattr("celeriac.stores.postgres_connection._REPLAN_EVERY_S", 3600)
+    monkeypatch.setattr("celeriac.connections.postgres_pool._TRUSTED_S", 3600)
+    monkeypatch.setattr("celeriac.connections.postgres_connection._REPLAN_EVERY_S", 3600)
     monkeypatch.setattr("celeriac.coordination.clock._MEASURE_EVERY_S", 3600)
     monkeypatch.setattr("celeriac.coordination.clock._JUMP_S", 3600)
     monkeypatch.setattr("celeriac.flow.throttling.charges._PAUSE_FRESH_S", -1)

@@ -19,9 +19,9 @@ from celery import chord
 import celeriac
 from applications.inline_shop import Shop
 from celeriac.app.services.retention import chores_of
+from celeriac.connections import sqlite
 from celeriac.coordination import open_coordination
 from celeriac.plan import read_plan
-from celeriac.stores import sqlite
 from servers.postgres_server import running_postgres
 
 ROWS = 20_000
@@ -205,8 +205,8 @@ def test_postgres_statements_do_not_read_the_backlog(counting_postgres, open_wor
         ]
         insert(db, "celeriac_", broker_rows + COORDINATION_ROWS)
         insert(db, "celeriac_", RESULT_ROWS, f"to_timestamp({LATER})")
-        monkeypatch.setattr("celeriac.stores.postgres_connection._REPLAN_AFTER_USES", 1)
-        monkeypatch.setattr("celeriac.stores.postgres_connection._REPLAN_EVERY_S", 0)
+        monkeypatch.setattr("celeriac.connections.postgres_connection._REPLAN_AFTER_USES", 1)
+        monkeypatch.setattr("celeriac.connections.postgres_connection._REPLAN_EVERY_S", 0)
         stale = buffers_per_call()
         db.execute("ANALYZE")
         analyzed = buffers_per_call()

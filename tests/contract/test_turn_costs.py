@@ -11,10 +11,10 @@ import psycopg
 import pytest
 from redis import Redis
 
+from celeriac.connections import sqlite
 from celeriac.coordination import open_coordination
 from celeriac.coordination.permits import ConcurrencyPermitRequest, ParkTaskRequest, PermitStore
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.stores import sqlite
 from servers.postgres_server import running_postgres
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]

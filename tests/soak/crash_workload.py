@@ -26,8 +26,8 @@ SENDS_PER_S = 12
 #: Half of the killed workers are `solo`, which starts fastest.
 POOLS = ("solo", "threads", "solo", "processes", "solo", "prefork")
 _OWN_PACKAGES = (
-    "app backends cli compat coordination deadletters executors flow observe publish records stores tasks "
-    "transports.postgres worker"
+    "app backends cli connections coordination deadletters executors fast_paths flow internals observe publish "
+    "records tasks transports.postgres worker"
 )
 PRELOADED_PACKAGES = (
     *(f"celeriac.{name}" for name in _OWN_PACKAGES.split()),

@@ -14,13 +14,13 @@ from celeriac.app.services.backlog_polling import (
     QueueBacklogPoller,
     max_wait_seconds_by_queue,
 )
-from celeriac.compat.worker import (
+from celeriac.events import emit
+from celeriac.executors.autoscale import ScalingBounds, ScalingController
+from celeriac.internals.worker import (
     adjust_prefetch_after_pool_resize,
     is_submitted_to_pool,
     snapshot_request_set,
 )
-from celeriac.events import emit
-from celeriac.executors.autoscale import ScalingBounds, ScalingController
 from celeriac.runtime import runtime_of
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from celery import Celery, current_app
 
 from celeriac.app.setup.loading import load_default_app
-from celeriac.compat.celery import unproxy
 from celeriac.flow import get_flow_control
+from celeriac.internals.celery import unproxy
 from celeriac.streams.reading import StreamReader
 
 

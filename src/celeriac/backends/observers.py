@@ -8,7 +8,7 @@ from celery import signals
 from celery.app.task import Task
 from celery.loaders.base import BaseLoader
 
-from celeriac.compat.celery import import_path_of, signal_receivers
+from celeriac.internals.celery import import_path_of, signal_receivers
 
 #: The signals and the task methods that Celery calls after it has stored an outcome.
 _SIGNALS: tuple[Any, ...] = (signals.task_success, signals.task_retry, signals.task_postrun)

@@ -15,7 +15,7 @@ from celeriac.backends.postgres_notifier import get_notifier
 from celeriac.backends.sql import SqlBackend
 from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.waiting import ResultChangeSubscription
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -22,11 +22,11 @@ from celeriac.backends.sql_tables import (
     schema_statements,
     upsert_results_statement,
 )
+from celeriac.connections.postgres import TRANSIENT_STATES
+from celeriac.connections.sqlite import AdaptiveBatchSize
 from celeriac.errors import ResultsError, ResultsUnavailable
 from celeriac.origin import install_command
 from celeriac.plan.postgres import PostgresUrl, parse_url
-from celeriac.stores.postgres import TRANSIENT_STATES
-from celeriac.stores.sqlite import AdaptiveBatchSize
 
 if importlib.util.find_spec("psycopg") is None:
     raise ResultsError(
@@ -38,9 +38,9 @@ if importlib.util.find_spec("psycopg") is None:
 
 import psycopg
 
-from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
-from celeriac.stores.postgres_listener import NotificationChannel
-from celeriac.stores.postgres_pool import PoolLimits, get_shared_connection_pool
+from celeriac.connections.postgres_connection import AutocommitConnection, create_tables, read_format_version
+from celeriac.connections.postgres_listener import NotificationChannel
+from celeriac.connections.postgres_pool import PoolLimits, get_shared_connection_pool
 
 _LIMITS = PoolLimits(
     "results", max_connections=8, connect_timeout_s=5.0, reply_timeout_s=10.0, is_parallel=True

@@ -18,8 +18,8 @@ from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.sql_tables import Execute
 from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_unless_superseded
 from celeriac.backends.waiting import ResultChangeSubscription
-from celeriac.compat.python import cached_property
 from celeriac.errors import ResultsError
+from celeriac.internals.python import cached_property
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -24,9 +24,9 @@ from celeriac.backends.sql_tables import (
     schema_statements,
     upsert_results_statement,
 )
+from celeriac.connections import sqlite
+from celeriac.connections.wal import WriteAheadLog
 from celeriac.errors import ResultsCorrupt, ResultsError, ResultsUnavailable
-from celeriac.stores import sqlite
-from celeriac.stores.wal import WriteAheadLog
 from celeriac.system.forks import ProcessLocal, no_fork
 
 #: Identifies a results file ("CelR" in ASCII).

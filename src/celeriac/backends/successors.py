@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from celery.canvas import group, maybe_signature
 
-from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.internals.celery import CHAIN, CHORD
 from celeriac.message import TaskMessage
 
 #: Keeps the header far below RabbitMQ's frame size.

@@ -13,7 +13,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
 
 from celeriac.backends.base import Payload, observing_timeout, timeout_error
-from celeriac.compat.backends import Backend
+from celeriac.internals.backends import Backend
 
 #: A task id and its result metadata.
 FinishedResult = tuple[str, Any]

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from celeriac.compat.python import cached_property
 from celeriac.errors import AppError, CeleriacError, CommandError, redacted
+from celeriac.internals.python import cached_property
 
 if TYPE_CHECKING:
     from celery import Celery

@@ -37,7 +37,7 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     import os
     import threading
 
-    from celeriac.app.pending.monitor import PendingTaskCounter
+    from celeriac.app.pending_stores.monitor import PendingTaskCounter
     from celeriac.control.broker import count_dead_letters, read_paused_queues
     from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
     from celeriac.control.listing.dead_parts import count_chords_with_dead_parts

@@ -373,7 +373,7 @@ def print_obstacle(project: Project, task_id: str) -> None:
 
 def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
     """Return the id of the dead letter of a task that has just failed, or None if none appears in time."""
-    from celeriac.control.letters import DeadLetterService
+    from celeriac.control.deadletters.service import DeadLetterService
     from celeriac.records import LetterFilter
 
     letters = DeadLetterService(project.plan, project.app)

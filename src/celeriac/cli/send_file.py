@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, BinaryIO, NamedTuple
 from celeriac import redaction
 from celeriac.cli.call_files import MAX_FILE_BYTES, SPLIT_FIX, CallFile, Record
 from celeriac.cli.output import echo, echo_unredacted, print_json, progress_reporter
-from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.actions.submitting import BATCH_SIZE, TaskCall, submit_many
 from celeriac.errors import CeleriacError, CommandError, SuperviseError
+from celeriac.internals.sending import describe_argument_mismatch
 from celeriac.units import format_count
 
 if TYPE_CHECKING:

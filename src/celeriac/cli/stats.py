@@ -39,7 +39,7 @@ def stats_command(
     Recommendations are based on all tasks of a pool, whatever the filters, including those that are waiting or running.
     """
     from celeriac.doctor.advice import read_pool_advice
-    from celeriac.history.sizing import MIB
+    from celeriac.observe.sizing import MIB
     from celeriac.observe.task_stats import compute_task_statistics
     from celeriac.records.stats import PERIODS, StatsStore
 

@@ -16,7 +16,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
 from celeriac.console.values import format_value
-from celeriac.history.runs import label_masked_values
+from celeriac.history.conversion import label_masked_values
 from celeriac.pending.states import state_word
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import error_line, escape_json_control_characters, sanitize, sanitize_line

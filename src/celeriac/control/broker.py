@@ -12,11 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac import records
-from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.broker import BrokerPendingStore
-from celeriac.app.pending.demand import read_paused_queues
-from celeriac.app.pending.siblings import create_app_without_tasks
-from celeriac.compat.python import cached_property
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.app.pending_stores.broker import BrokerPendingStore
+from celeriac.app.pending_stores.demand import read_paused_queues
+from celeriac.app.pending_stores.siblings import create_app_without_tasks
 from celeriac.control.fleet.worker_queries import (
     UnreadableReplies,
     find_workers_without_celeriac,
@@ -25,6 +24,7 @@ from celeriac.control.fleet.worker_queries import (
 )
 from celeriac.coordination import DocumentReader, open_document_reader
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable, CeleriacError
+from celeriac.internals.python import cached_property
 from celeriac.message.user_data import Public
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan, Queue

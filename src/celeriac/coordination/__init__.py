@@ -7,11 +7,11 @@ its expiry.
 
 from pathlib import Path
 
+from celeriac.connections import REDIS_SCHEMES, SQL_SCHEMES
 from celeriac.coordination.document_reader import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
 from celeriac.coordination.protocol import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
-from celeriac.stores import REDIS_SCHEMES, SQL_SCHEMES
 
 __all__ = [
     "ABSENT",
@@ -41,7 +41,7 @@ def open_coordination(url: str, folder: Path = Path()) -> Coordination:
     scheme = url.partition(":")[0].partition("+")[0]
     # The drivers are optional and slow to import.
     if scheme in REDIS_SCHEMES:
-        from celeriac.stores.redis import open_redis  # noqa: PLC0415
+        from celeriac.connections.redis import open_redis  # noqa: PLC0415
 
         open_redis(url).close()
         from celeriac.coordination.redis.store import RedisCoordination  # noqa: PLC0415
@@ -79,13 +79,13 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
     from sqlalchemy import inspect  # noqa: PLC0415
     from sqlalchemy.exc import DBAPIError  # noqa: PLC0415
 
-    from celeriac.coordination.sql.tables import layout  # noqa: PLC0415
-    from celeriac.stores.sql import (  # noqa: PLC0415
+    from celeriac.connections.sql import (  # noqa: PLC0415
         is_transient_database_error,
         open_connection,
         open_engine_if_database_exists,
         outage_reason,
     )
+    from celeriac.coordination.sql.tables import layout  # noqa: PLC0415
 
     with open_engine_if_database_exists(url, folder, "store") as engine:
         if engine is None:

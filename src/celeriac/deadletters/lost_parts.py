@@ -26,11 +26,11 @@ from celeriac.backends.chords import (
     compute_dedup_keys_for_body,
 )
 from celeriac.backends.order import NO_ATTEMPT
-from celeriac.compat.python import cached_property
 from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import TaskError
 from celeriac.events import emit
+from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Plan

@@ -7,6 +7,8 @@ from collections.abc import Container, Iterable, Iterator
 from sqlalchemy import MetaData, Table, make_url
 from sqlalchemy.schema import CreateIndex, CreateTable
 
+from celeriac.connections.postgres import owner_of
+from celeriac.connections.postgres_schema import marker_sql
 from celeriac.coordination.sql import tables as coordination
 from celeriac.deploy.units import celeriac_render_command_text
 from celeriac.errors import DeployError
@@ -18,8 +20,6 @@ from celeriac.publish.outbox.table import TABLE, define_auto_created_outbox_tabl
 from celeriac.records import schema as records
 from celeriac.records.letter_totals import installation_statements
 from celeriac.records.tables import TABLES as RECORDS_TABLES
-from celeriac.stores.postgres import owner_of
-from celeriac.stores.postgres_schema import marker_sql
 from celeriac.transports.registry import load_database_driver
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()

@@ -57,7 +57,9 @@ def render(plan: Plan, target: str) -> dict[str, str]:
                 at="[environments]",
                 fix="use only letters, digits, dots, dashes and underscores",
             )
-    module: Any = importlib.import_module(f"celeriac.deploy.{target}")
+    # The module is named after the daemon, because Celeriac has a supervisor of its own.
+    module_name = "supervisord" if target == "supervisor" else target
+    module: Any = importlib.import_module(f"celeriac.deploy.{module_name}")
     files: dict[str, str] = module.render(plan)
     return files
 

@@ -11,19 +11,19 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.finding import RuleDisabled, pools_consuming_queue
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
-from celeriac.history.sizing import (
+from celeriac.observe.demand import Arrival, peak_load, slots_needed_for_load, slots_needed_for_max_wait
+from celeriac.observe.sizing import (
     PoolAdvice,
     PoolLoad,
     classify_work,
     planned_slots,
     recommend_pool_settings,
 )
-from celeriac.observe.demand import Arrival, peak_load, slots_needed_for_load, slots_needed_for_max_wait
 from celeriac.observe.vitals import Vitals
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan, Policy, policy_for

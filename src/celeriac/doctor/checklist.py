@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from celeriac.compat.backends import HAS_RESULT_COMPRESSION
+from celeriac.internals.backends import HAS_RESULT_COMPRESSION
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.plan.stores import main_stores_of
 from celeriac.plan.topology import flower_settings_by_process_name

@@ -15,7 +15,7 @@ from celery.worker import state
 from celery.worker.consumer.control import Control
 from celery.worker.control import Panel
 
-from celeriac.compat.worker import snapshot_request_set
+from celeriac.internals.worker import snapshot_request_set
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.pool_process import SLOT
 

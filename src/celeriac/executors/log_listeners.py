@@ -7,7 +7,7 @@ from contextlib import suppress
 from logging.handlers import QueueListener
 from typing import Any
 
-from celeriac.compat.python import restart_listener, thread_of_listener
+from celeriac.internals.python import restart_listener, thread_of_listener
 
 #: How long an exiting slot waits for a listener to write its remaining records.
 _FLUSH_S = 3.0

@@ -19,12 +19,12 @@ from billiard.common import TERM_SIGNAL
 from celery import bootsteps
 from celery.worker import state
 
-from celeriac.compat.configuration import is_set
-from celeriac.compat.worker import snapshot_request_set
 from celeriac.events import emit
 from celeriac.executors.interruptible import GreenPoolProxy, can_interrupt
 from celeriac.flow.permits.held_permits import HeldPermit
 from celeriac.flow.permits.leases import validity_s
+from celeriac.internals.configuration import is_set
+from celeriac.internals.worker import snapshot_request_set
 from celeriac.plan.executors import executor_of_pool_class
 from celeriac.runtime import flow_of
 from celeriac.system.loops import BackgroundLoop
@@ -33,8 +33,8 @@ from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import LeaseStatus, channel_extensions_or_default
 from celeriac.transports.lease_timing import LeaseTiming
 from celeriac.worker.request import TAKEN_OVER
+from celeriac.worker.run_ids import Runs
 from celeriac.worker.run_log import run_log_of
-from celeriac.worker.runs import Runs
 
 CANCEL_ON_CONNECTION_LOSS = "worker_cancel_long_running_tasks_on_connection_loss"
 #: The interval between checks, as a share of a permit's validity: 0.25 s.

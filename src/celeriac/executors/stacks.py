@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 
 from celery.worker import state
 
-from celeriac.compat.worker import snapshot_request_set
+from celeriac.internals.worker import snapshot_request_set
 from celeriac.system.forks import no_fork
 from celeriac.system.frames import thread_stacks
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from celeriac.connections.sqlite import LOCK_WAIT_S
 from celeriac.errors import CoordinationUnavailable
-from celeriac.stores.sqlite import LOCK_WAIT_S
 from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline, size_allowance_s
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from kombu.messaging import Consumer
 
 from celeriac import events
 from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
-from celeriac.history.runs import UnreadableEvent, decode_event_batch, run_from_event
+from celeriac.history.conversion import UnreadableEvent, decode_event_batch, run_from_event
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.plan.tables.tasks import Records as Kept
 from celeriac.records import Run

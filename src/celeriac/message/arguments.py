@@ -31,7 +31,7 @@ from weakref import WeakKeyDictionary
 
 from celery.local import Proxy
 
-from celeriac.compat.celery import unproxy
+from celeriac.internals.celery import unproxy
 
 #: The call does not have the argument, and the task has no default for it.
 OMITTED = object()

@@ -18,7 +18,7 @@ from kombu.message import Message
 from kombu.messaging import Producer
 from kombu.utils.json import dumps
 
-from celeriac.compat.json import decode_json
+from celeriac.fast_paths.json import decode_json
 from celeriac.message import wire
 from celeriac.message.task import TaskMessage
 

@@ -13,9 +13,9 @@ from typing import Any
 
 from kombu.serialization import dumps, loads, prepare_accept_content, registry
 
-from celeriac.compat.celery import EncodedBody
 from celeriac.errors import PayloadError
 from celeriac.events import emit
+from celeriac.internals.celery import EncodedBody
 from celeriac.message import TaskMessage, stubs
 from celeriac.message.codec import ForwardedBody, body_to_bytes
 from celeriac.payloads.store import (

@@ -22,11 +22,11 @@ import msgspec
 from celery.exceptions import Reject
 from msgspec.structs import replace
 
-from celeriac.compat.celery import current_task
 from celeriac.coordination import open_coordination
 from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
 from celeriac.events import emit
+from celeriac.internals.celery import current_task
 from celeriac.origin import install_command
 from celeriac.payloads.objects import Directory, ObjectStore
 from celeriac.plan import Payloads, Plan

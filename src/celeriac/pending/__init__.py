@@ -1,6 +1,6 @@
 """Task states, and the protocol of every store that can hold an unfinished task.
 
-Every store's implementation is in `celeriac.app.pending`.
+Every store's implementation is in `celeriac.app.pending_stores`.
 """
 
 from typing import TYPE_CHECKING

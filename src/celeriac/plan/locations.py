@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 from celeriac.plan.report import PlanLocations, PlanPath
 from celeriac.system.patterns import LazyPattern
 

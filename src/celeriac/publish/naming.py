@@ -13,7 +13,7 @@ from typing import Any
 
 from celery.utils.functional import maybe_list
 
-from celeriac.compat.celery import current_task
+from celeriac.internals.celery import current_task
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import needs_call_name
 from celeriac.message.received import received_message

@@ -12,8 +12,8 @@ from typing import Any
 from kombu.connection import ConnectionPool
 from kombu.exceptions import LimitExceeded
 
-from celeriac.compat.celery import is_called_while_sending_group
-from celeriac.compat.kombu import FixedSizeProducerPool
+from celeriac.internals.celery import is_called_while_sending_group
+from celeriac.internals.kombu import FixedSizeProducerPool
 from celeriac.publish.publisher import COLLECTING, Publisher
 from celeriac.publish.send import ATTEMPTS_PER_DEADLINE
 from celeriac.system.forks import protect_inherited_from_gc, reset_after_fork, reset_if_forked

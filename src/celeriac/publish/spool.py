@@ -17,13 +17,13 @@ from typing import NamedTuple
 
 from kombu.utils.json import dumps
 
+from celeriac.connections import sqlite
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 from celeriac.message.codec import ATTEMPT, encode_record
 from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Spool as SpoolSettings
 from celeriac.publish.errors import NotSent
-from celeriac.stores import sqlite
 from celeriac.system.forks import no_fork
 from celeriac.system.locks import hold_file_lock
 

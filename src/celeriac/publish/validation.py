@@ -8,8 +8,8 @@ from kombu.exceptions import DecodeError, EncodeError
 from kombu.serialization import dumps, loads
 from kombu.utils import json
 
-from celeriac.compat.kombu import Producer
 from celeriac.errors import SendingError
+from celeriac.internals.kombu import Producer
 from celeriac.message import TaskMessage, wire
 from celeriac.message.validation import LIMIT_BYTES, MalformedTask, require_safe_header, validate_task
 from celeriac.plan.brokers import connection_capabilities

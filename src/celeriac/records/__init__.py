@@ -43,7 +43,7 @@ from celeriac.system.exports import lazy_exports
 if TYPE_CHECKING:
     from celeriac.records.audit import AuditEntry, AuditLog
     from celeriac.records.database import PRUNED_AT_ONCE
-    from celeriac.records.records import DeadLetterStore
+    from celeriac.records.letters import DeadLetterStore
     from celeriac.records.runs import RunStore
 
 
@@ -83,4 +83,4 @@ __all__ = [
 ]
 
 # These need SQLAlchemy. Workers create dead letters, but never read the records.
-__getattr__ = lazy_exports(__name__, ".database", ".audit", ".records", ".runs")
+__getattr__ = lazy_exports(__name__, ".database", ".audit", ".letters", ".runs")

@@ -13,10 +13,10 @@ from contextlib import suppress
 from sqlalchemy import BigInteger, Column, Connection, ForeignKey, Index, MetaData, String, Table, inspect
 from sqlalchemy.exc import ProgrammingError
 
+from celeriac.connections.sql import insert_function_for_dialect
 from celeriac.records.key_match import digest_key
 from celeriac.records.run import Run
 from celeriac.records.schema import runs
-from celeriac.stores.sql import insert_function_for_dialect
 
 run_keys = Table(
     "run_keys",

@@ -29,11 +29,11 @@ from sqlalchemy import (
     text,
 )
 
+from celeriac.connections.sql import insert_function_for_dialect
 from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunOutcome, RunRecord, compute_run_outcome
 from celeriac.records.schema import runs
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
-from celeriac.stores.sql import insert_function_for_dialect
 
 
 class StatsPeriod(NamedTuple):

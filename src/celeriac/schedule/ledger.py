@@ -15,11 +15,11 @@ from uuid import UUID, uuid5
 
 import msgspec
 
+from celeriac.connections.scripts import split_into_requests
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
 from celeriac.errors import ScheduleError
 from celeriac.message import wire
 from celeriac.schedule.slots import RowState
-from celeriac.stores.scripts import split_into_requests
 
 _TASK_ID_NAMESPACE = UUID("0a3a9d0e-6d0b-5f0e-9d8e-5c6c1c8f1f57")
 _KEY_CHARACTERS_MAX = 200

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-from celeriac.compat.celery import current_task
+from celeriac.internals.celery import current_task
 from celeriac.message.received import received_message
 
 

@@ -13,7 +13,7 @@ from typing import Any
 from celery import Celery, beat
 from celery.schedules import BaseSchedule, schedule
 
-from celeriac.compat.kombu import is_wrapped
+from celeriac.internals.kombu import is_wrapped
 from celeriac.publish.publisher import Publisher
 from celeriac.schedule.cron import CronTimes
 from celeriac.schedule.planned import CustomScheduleTimes

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 
 
 class LazyPattern:

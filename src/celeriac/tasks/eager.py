@@ -10,7 +10,7 @@ from celery.app.task import Context
 from celery.app.trace import TraceInfo
 from celery.exceptions import Retry
 
-from celeriac.compat.celery import call_as_task
+from celeriac.internals.celery import call_as_task
 
 #: A task without a retry limit raises `Retry` after this many, so that a test of a permanent fault ends.
 MAX_EAGER_RETRIES = 1000

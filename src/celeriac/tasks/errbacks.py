@@ -23,8 +23,8 @@ from celery.exceptions import Reject
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
-from celeriac.compat.celery import is_called_as_function, wrap_errback_calls
 from celeriac.events import emit
+from celeriac.internals.celery import is_called_as_function, wrap_errback_calls
 from celeriac.message import TaskMessage, wire
 from celeriac.message.canvas import errbacks_of_chord_body
 from celeriac.message.full_queues import mark_as_accepted

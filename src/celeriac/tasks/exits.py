@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from celery.exceptions import WorkerLostError, WorkerShutdown, WorkerTerminate
 
-from celeriac.compat.billiard import has_received_termination_signal
 from celeriac.flow.exceptions import exit_error
+from celeriac.internals.billiard import has_received_termination_signal
 from celeriac.protocols import BoundTask
 from celeriac.system.pool_process import SLOT
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from typing import Any
 
-from celeriac.compat.celery import task_registry
 from celeriac.errors import AppError
+from celeriac.internals.celery import task_registry
 
 
 class _FormerNameLookup(dict[str, Any]):

@@ -1,4 +1,4 @@
-"""Keeps the tasks that may have killed a worker apart from each other. See `celeriac.worker.runs`."""
+"""Keeps the tasks that may have killed a worker apart from each other. See `celeriac.worker.run_ids`."""
 
 from __future__ import annotations
 

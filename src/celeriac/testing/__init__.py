@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from celeriac.system.exports import lazy_exports
 
 if TYPE_CHECKING:
+    from celeriac.testing.call_log import RanTask, RetriedTask, SentTask
     from celeriac.testing.expect import DeadLetter, Expect, ExpectLetters
     from celeriac.testing.harness import Harness, Mode, bench
-    from celeriac.testing.journal import RanTask, RetriedTask, SentTask
 
 
 __all__ = [
@@ -27,4 +27,4 @@ __all__ = [
 ]
 
 # Every pytest run loads the plugin in this package, so Celery is only imported when a test needs it.
-__getattr__ = lazy_exports(__name__, ".journal", ".expect", ".harness")
+__getattr__ = lazy_exports(__name__, ".call_log", ".expect", ".harness")

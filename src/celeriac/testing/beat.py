@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from celery import Celery
 
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 from celeriac.runtime import runtime_of
 from celeriac.schedule import reading
 from celeriac.schedule.scheduler import Scheduler

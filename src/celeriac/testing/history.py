@@ -7,7 +7,7 @@ from typing import Any
 
 from celery import Celery
 
-from celeriac.history.runs import UnreadableEvent, decode_event_batch, run_from_event
+from celeriac.history.conversion import UnreadableEvent, decode_event_batch, run_from_event
 from celeriac.history.task_events import TaskEventDispatcher
 from celeriac.records.runs import RunStore
 from celeriac.runtime import runtime_of

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from celery import Celery
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.units import format_duration
 

@@ -7,10 +7,10 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from celeriac.compat.python import cached_property
-from celeriac.compat.transports import Channel
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.internals.python import cached_property
+from celeriac.internals.transports import Channel
 from celeriac.transports.dispatching import DispatchingChannel
 from celeriac.transports.driver import HELD, TAKEN, LeaseStatus
 from celeriac.transports.order import QueueOrder

@@ -9,7 +9,7 @@ from typing import Any
 from kombu.connection import ConnectionPool, PooledConnection
 from kombu.utils.url import url_to_parts
 
-from celeriac.compat.kombu import ConnectionWithOpenHook, connection_parameters
+from celeriac.internals.kombu import ConnectionWithOpenHook, connection_parameters
 from celeriac.plan.brokers import REGISTRY
 from celeriac.redaction import redacted_url
 from celeriac.transports.location import to_kombu_url_and_transport

@@ -10,8 +10,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from celeriac.compat.source_digests import is_fast_path_enabled
 from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
+from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.sending import OutgoingMessage
 

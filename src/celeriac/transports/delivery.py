@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.system.clock import Clock
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX, Linger, read_ahead_size

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from celeriac.compat.celery import current_task
+from celeriac.internals.celery import current_task
 from celeriac.message import wire
 from celeriac.message.attempt import counted_retries
 from celeriac.message.received import received_headers

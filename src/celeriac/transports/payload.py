@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 from uuid import NAMESPACE_OID, uuid5
 
-from celeriac.compat import json
+from celeriac.fast_paths import json
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import counted_retries, name_first_message
 from celeriac.units import parse_timestamp

@@ -12,8 +12,8 @@ from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.app.task import Context, Task
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
 
-from celeriac.compat.worker import close_django_connections
 from celeriac.events import emit
+from celeriac.internals.worker import close_django_connections
 from celeriac.tasks.outcomes import ProcessDied
 
 #: How a process ended, in the message of a `WorkerLostError`. The rest of the message may quote the task's data.

@@ -1,4 +1,4 @@
-"""Runs a task alone in its worker, so that the worker's death can be blamed on it. See `celeriac.worker.runs`."""
+"""Runs a task alone in its worker, so that the worker's death can be blamed on it. See `celeriac.worker.run_ids`."""
 
 from __future__ import annotations
 

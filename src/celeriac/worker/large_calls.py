@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 from celery.app.task import Context
 
 from celeriac.backends.buffer import BUFFER
-from celeriac.compat.python import cached_property
 from celeriac.events import emit
+from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.payloads.calls import load_call_briefly, not_loaded
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of

@@ -29,7 +29,7 @@ from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 from celeriac.worker.crashes import source_queue_name, unfinished_delivery_count
 from celeriac.worker.finishing import BareMessage, finish
-from celeriac.worker.runs import Runs
+from celeriac.worker.run_ids import Runs
 
 _REASON = "deploy"
 _REPLY_TIMEOUT_S = 1.0

@@ -1,4 +1,4 @@
-"""Reads and writes the run ids of `celeriac.worker.runs` at the broker."""
+"""Reads and writes the run ids of `celeriac.worker.run_ids` at the broker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import RunIdStore
 from celeriac.transports.registry import driver_of
 from celeriac.worker.crashes import source_queue_name
-from celeriac.worker.runs import RunKind, Runs
+from celeriac.worker.run_ids import RunKind, Runs
 
 if TYPE_CHECKING:
     from celery import Celery

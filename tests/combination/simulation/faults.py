@@ -28,9 +28,9 @@ import redis
 from greenlet import getcurrent
 from psycopg.pq import TransactionStatus
 
-from celeriac.stores import postgres_listener
-from celeriac.stores.postgres_connection import AutocommitConnection
-from celeriac.stores.sqlite import retry_while_locked
+from celeriac.connections import postgres_listener
+from celeriac.connections.postgres_connection import AutocommitConnection
+from celeriac.connections.sqlite import retry_while_locked
 from simulation.scenario import Fault
 from simulation.scheduler import EPOCH, SCHEDULER, Process
 
@@ -224,7 +224,7 @@ def describe_callers(depth: int) -> str:
     while frame is not None and len(names) < depth:
         module = frame.f_globals.get("__name__", "")
         is_relevant = module.startswith("celeriac.") and not module.startswith(
-            ("celeriac.stores", "celeriac.system", "celeriac.coordination.documents")
+            ("celeriac.connections", "celeriac.system", "celeriac.coordination.documents")
         )
         if is_relevant and frame.f_code.co_name[0].isalpha():
             names.append(frame.f_code.co_name)
@@ -447,7 +447,7 @@ def _hand_off_to_redis(call: Callable[[], T]) -> T:
 
 
 def _intercept_redis() -> None:
-    from celeriac.stores.scripts import LuaScript
+    from celeriac.connections.scripts import LuaScript
 
     define = LuaScript.__init__
 

@@ -16,8 +16,8 @@ from amqp import NotFound
 from celery import Celery
 
 import celeriac
-from celeriac.compat.source_digests import slow_path_names
 from celeriac.deadletters import Letter, letter_from_message
+from celeriac.fast_paths.source_digests import slow_path_names
 from support.loops import stopping_endless_loops
 from support.project import Project
 from support.waiting import eventually

@@ -11,7 +11,7 @@ from celery.contrib.abortable import AbortableAsyncResult
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celery.result import ResultSet, result_from_tuple
 
-from celeriac.compat.source_digests import slow_path_names
+from celeriac.fast_paths.source_digests import slow_path_names
 from support.waiting import eventually
 
 pytestmark = pytest.mark.application
@@ -104,7 +104,9 @@ def test_suite_runs_the_tracer_that_users_get_by_default(shop: Any) -> None:
     is_fast = shop.executor.name in ("processes", "asyncio", "threads", "solo") and not slow_path_names()
     is_supported = celery.version_info >= (5, 6, 3)
     expected = (
-        "celeriac.compat.tracer" if is_fast and is_supported and not shop.is_typical else "celery.app.trace"
+        "celeriac.fast_paths.tracer"
+        if is_fast and is_supported and not shop.is_typical
+        else "celery.app.trace"
     )
     assert shop.send("tracer").get(timeout=WITHIN_S) == expected
     assert shop.send("tracer_tracked").get(timeout=WITHIN_S) == "celery.app.trace"

@@ -10,7 +10,7 @@ from celery import chord
 
 import celeriac
 from celeriac import Policy, Unique
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.listing.approvals import find_event_waits
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore

@@ -7,8 +7,8 @@ from celery import Celery, chain, chord, group, signals
 
 from celeriac import create_app
 from celeriac.control.broker import queues
+from celeriac.control.deadletters.service import DeadLetterService, letter_filter
 from celeriac.control.explaining.why import explain
-from celeriac.control.letters import DeadLetterService, letter_filter
 from celeriac.plan import Plan, Queue
 from support.waiting import eventually
 

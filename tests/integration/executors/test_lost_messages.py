@@ -18,7 +18,7 @@ from celeriac.message.wire import DEATHS
 from celeriac.plan import read_plan
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.registry import driver_of
-from celeriac.worker.runs import Runs
+from celeriac.worker.run_ids import Runs
 from faults.network_proxy import NetworkLink
 from faults.redis_faults import Proxy
 from support.waiting import eventually

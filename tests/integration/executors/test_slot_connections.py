@@ -115,7 +115,7 @@ import threading
 import psutil
 from celery import shared_task
 
-from celeriac.stores import idle
+from celeriac.connections import idle
 
 idle.IDLE_S = 0.5
 

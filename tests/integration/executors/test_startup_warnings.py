@@ -14,7 +14,7 @@ executor = "solo"
 mingle = false
 """
 TASKS = """
-from celeriac.compat import source_digests
+from celeriac.fast_paths import source_digests
 
 source_digests.TESTED_CELERY_VERSIONS = ("5.4",)
 """

@@ -11,7 +11,7 @@ import uuid
 import pytest
 from celery import Celery
 
-from celeriac.control.runs import run_to_json
+from celeriac.control.history import run_to_json
 from celeriac.records import RunFilter, RunStore
 
 PLAN = """\

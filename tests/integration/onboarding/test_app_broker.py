@@ -10,9 +10,9 @@ from celery import Celery, current_app
 from redis import Redis
 
 import celeriac
-from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.console.context import ConsoleContext
 from celeriac.control.operator import Operator
+from celeriac.internals.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.plan.app_urls import remove_address
 from celeriac.runtime import runtime_of
 from support.waiting import eventually

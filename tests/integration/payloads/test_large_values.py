@@ -12,7 +12,7 @@ import pytest
 
 import celeriac
 from applications.payload_shop import PLAN, TASKS
-from celeriac.control.letters import DeadLetterService, letter_filter
+from celeriac.control.deadletters.service import DeadLetterService, letter_filter
 from celeriac.payloads import payload_store_of
 from servers.s3_bucket import new_bucket
 

@@ -38,7 +38,7 @@ UNUSED_PACKAGES = {
     *PRELOADED_BY_WORKERS,
     "celeriac.app.checks.verification",
     "celeriac.app.deployment.store_contents",
-    "celeriac.app.pending",
+    "celeriac.app.pending_stores",
     "celeriac.app.services",
     "celeriac.cli",
     "celeriac.console",

@@ -12,7 +12,7 @@ import pytest
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 import celeriac
-from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
+from celeriac.internals.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.tasks.typed import waiting
 
 

@@ -11,7 +11,7 @@ from celery import chord
 
 from applications.crash_shop import CrashShop, broker_url, kill_whole_worker, named_call, run_ids_key_of
 from celeriac.transports.registry import driver_of
-from celeriac.worker.runs import RunKind
+from celeriac.worker.run_ids import RunKind
 from faults.network_proxy import NetworkLink
 from faults.redis_faults import Proxy
 from support.waiting import eventually

@@ -10,7 +10,7 @@ from celery import Celery
 
 from applications.crash_shop import broker_url
 from celeriac import create_app, read_plan
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.records import LetterFilter
 from faults.kills import keys
 from servers.sqs_server import REGION

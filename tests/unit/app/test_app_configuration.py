@@ -19,8 +19,8 @@ from celeriac.app.checks.verification import (
     find_overridden_settings,
     find_unapplied_settings,
 )
-from celeriac.compat.configuration import FastSettingReader, is_set, write_settings
 from celeriac.errors import AppError
+from celeriac.internals.configuration import FastSettingReader, is_set, write_settings
 from celeriac.plan import read_plan
 
 PLAN = """
@@ -262,4 +262,4 @@ def test_only_one_module_changes_or_inspects_settings():
         for path in source.rglob("*.py")
         if "conf" in (text := path.read_text()) and any(map(bypasses_the_module, ast.walk(ast.parse(text))))
     }
-    assert found == {"compat/configuration.py"}
+    assert found == {"internals/configuration.py"}

@@ -9,7 +9,7 @@ from celery import Celery
 from celery.app.task import Context
 from celery.backends.base import Backend as StockBackend
 
-from celeriac.compat.backends import Backend
+from celeriac.internals.backends import Backend
 
 
 @pytest.mark.parametrize("settings", [{}, {"timezone": "Asia/Kathmandu"}, {"result_extended": True}])

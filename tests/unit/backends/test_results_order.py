@@ -19,7 +19,7 @@ from celeriac.backends.sql_tables import (
     write_decision_parameters,
 )
 from celeriac.backends.sqlite_file import SQLITE, write_result_unless_superseded
-from celeriac.stores.sqlite import Connection
+from celeriac.connections.sqlite import Connection
 
 STATES = ["STARTED", "PROGRESS", "RETRY", "FAILURE", "REVOKED", "SUCCESS"]
 

@@ -9,6 +9,7 @@ import pytest
 
 from celeriac.cli import main
 from celeriac.cli.context import Project
+from celeriac.connections.redis import open_redis
 from celeriac.errors import (
     CANNOT_START,
     AlreadyRunning,
@@ -18,7 +19,6 @@ from celeriac.errors import (
     PlanError,
     RecordsError,
 )
-from celeriac.stores.redis import open_redis
 
 
 def test_help_imports_neither_celery_nor_the_plan():

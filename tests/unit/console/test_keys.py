@@ -14,7 +14,7 @@ from celeriac.control.acting import ROLES, Actor
 from celeriac.doctor.readings.floods import find_flood
 from celeriac.errors import RecordsError
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.history.runs import run_from_event
+from celeriac.history.conversion import run_from_event
 from celeriac.message import wire
 from celeriac.plan import Policy, Records
 from support.waiting import eventually

@@ -11,8 +11,8 @@ from applications.console import app_of, keep, letter, press, record
 from celeriac.cli import runs as runs_commands
 from celeriac.cli.runs import _print_run_update
 from celeriac.control.explaining.why import explain
-from celeriac.control.runs import History, candidate_states
-from celeriac.history.runs import label_masked_values, mask_arguments_for_storage
+from celeriac.control.history import History, candidate_states
+from celeriac.history.conversion import label_masked_values, mask_arguments_for_storage
 from celeriac.pending.states import LIFECYCLE, OTHER_NAMES, state_word
 from celeriac.plan import Records
 from celeriac.records import RUN_STATES, Description, EventDetail, Run, RunEvent, RunFilter

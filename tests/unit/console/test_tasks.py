@@ -6,7 +6,7 @@ import pytest
 from celery import chain, group, signature
 
 from applications.console import app_of, keep, letter, record
-from celeriac.history.runs import run_from_event
+from celeriac.history.conversion import run_from_event
 from celeriac.message.canvas import upcoming_canvas_tasks
 from celeriac.plan import Records
 from celeriac.records import merge_runs

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from applications.console import app_of, keep, letter, record
-from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.app.pending_stores.broker import BrokerPendingStore
 from celeriac.control.explaining.why import explain
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Policy, Records, Retry

@@ -6,7 +6,7 @@ import pytest
 from celery import chain, chord, group
 
 from applications.console import app_of, keep, letter, record
-from celeriac.app.pending.broker import BrokerPendingStore
+from celeriac.app.pending_stores.broker import BrokerPendingStore
 from celeriac.control import cancelling
 from celeriac.control.actions import workflows
 from celeriac.control.listing.following import CanvasTasks, follow_ids

@@ -10,7 +10,7 @@ from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor
 from celeriac.control.actions.steps import describe_position
 from celeriac.control.explaining.why import explain
-from celeriac.history.runs import run_from_event
+from celeriac.history.conversion import run_from_event
 from celeriac.message import TaskMessage, wire
 from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import Public
@@ -117,7 +117,7 @@ def test_why_finds_a_task_by_its_checkpoints_alone(
     monkeypatch.setattr("celeriac.control.explaining.why.read_checkpoints", lambda *_: {"a": progress})
     monkeypatch.setattr("celeriac.control.explaining.why.supports_remote_control", lambda _: False)
     if not is_searchable:
-        monkeypatch.setattr("celeriac.app.pending.broker.BrokerPendingStore.find", refuse)
+        monkeypatch.setattr("celeriac.app.pending_stores.broker.BrokerPendingStore.find", refuse)
     plan = made_in(tmp_path)
     answer = explain(plan, app_of(plan), "a")
     assert answer.verdict == verdict

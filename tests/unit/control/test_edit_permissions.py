@@ -9,7 +9,7 @@ from celeriac.control.access.audit import read_audit_log
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor, acting_as
 from celeriac.control.actions.steps import tell_event
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.deadletters import CallEdit
 from celeriac.errors import NotAllowed
 from celeriac.message.description import TaskDescription

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.errors import LetterError
 
 

@@ -9,8 +9,8 @@ from applications.console import plan_in, record
 from celeriac.console.timeline import build_timeline
 from celeriac.control.explaining.last_recorded import explanation_facts_from_history
 from celeriac.control.explaining.repeats import explain_repeats, find_unplanned_repeats
-from celeriac.control.runs import History
-from celeriac.history.runs import run_from_event
+from celeriac.control.history import History
+from celeriac.history.conversion import run_from_event
 from celeriac.plan import Records
 from celeriac.records import RunFilter
 

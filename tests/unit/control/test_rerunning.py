@@ -10,10 +10,10 @@ from celery.worker.request import Request
 from applications import typical
 from applications.console import app_of, plan_in
 from celeriac.control.actions.rerunning import rerun_task
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.errors import ConsoleError
 from celeriac.history.calls import encode_call
-from celeriac.history.runs import run_from_event
+from celeriac.history.conversion import run_from_event
 from celeriac.plan import Records
 from celeriac.records import RunRecord, merge_runs
 from celeriac.records.run import compute_run_outcome

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from celeriac.app import create_app
 from celeriac.control.explaining.last_recorded import describe_recorded_state, explanation_facts_from_history
 from celeriac.control.explaining.why import explain
-from celeriac.control.runs import History, run_filter
+from celeriac.control.history import History, run_filter
 from celeriac.errors import RecordsError
 from celeriac.message.wire import letter_id
 from celeriac.plan import Plan, Queue, Sending, Spool
@@ -210,7 +210,7 @@ def test_follow_yields_only_new_changes(plan, monkeypatch):
     def record_between_polls(_seconds: float) -> None:
         keep(plan, old, Run(task_id="new", history=(RunEvent(time.time() - 1, "running"),)))
 
-    monkeypatch.setattr("celeriac.control.runs.time", SimpleNamespace(sleep=record_between_polls))
+    monkeypatch.setattr("celeriac.control.history.time", SimpleNamespace(sleep=record_between_polls))
     with closing(History(plan)) as history:
         found = next(history.follow_run_updates(run_filter()))
     assert found.run.task_id == "new", "it is found although its worker's clock is behind"

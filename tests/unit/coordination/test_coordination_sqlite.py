@@ -154,8 +154,8 @@ def test_unreachable_server_is_unavailable_and_its_password_is_hidden() -> None:
 
 
 def test_missing_driver_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    from celeriac.stores import redis as redis_store
-    from celeriac.stores import sql as sql_store
+    from celeriac.connections import redis as redis_store
+    from celeriac.connections import sql as sql_store
 
     monkeypatch.setattr(redis_store.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(CoordinationError, match=r"pip install .*\[redis\]"):

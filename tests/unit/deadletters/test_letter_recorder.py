@@ -10,10 +10,10 @@ from datetime import timedelta
 
 import pytest
 
+from celeriac.connections import sqlite
 from celeriac.deadletters import DeadLetterRecorder
 from celeriac.errors import RecordsError
 from celeriac.records import AuditEntry, AuditLog, DeadLetterStore, LetterFilter
-from celeriac.stores import sqlite
 from faults.slow_delivery import delay_deliveries
 
 #: Reads a letter and dies with it in hand.

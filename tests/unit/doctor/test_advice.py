@@ -53,7 +53,7 @@ def advised_slots(shop):
 
 @pytest.mark.usefixtures("stopped_wall_clock")
 def test_oversized_pool_shrinks_to_its_steady_load(system, monkeypatch):
-    monkeypatch.setattr("celeriac.history.sizing.cpu_count", lambda: 1)
+    monkeypatch.setattr("celeriac.observe.sizing.cpu_count", lambda: 1)
     shop = shop_with(system, 50)
     record(shop, [(at, at) for at in range(0, 3600, 5)], run_s=20.0)
 

@@ -24,7 +24,7 @@ from celeriac.doctor.readings.snapshot import SystemSnapshot
 from celeriac.doctor.readings.workers import WorkerReadings
 from celeriac.errors import BrokerError
 from celeriac.flow.interventions.overrides import Pause
-from celeriac.history.runs import redacted_arguments
+from celeriac.history.conversion import redacted_arguments
 from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
 from celeriac.pending import PendingTask

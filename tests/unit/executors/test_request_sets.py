@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 
-from celeriac.compat.worker import snapshot_request_set
+from celeriac.internals.worker import snapshot_request_set
 
 
 class Request:

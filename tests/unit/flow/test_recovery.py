@@ -14,7 +14,7 @@ from kombu.exceptions import OperationalError
 
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Batch, Policy, Queue, Unique
-from celeriac.control.letters import DeadLetterService
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.deadletters import CallEdit
 from celeriac.errors import CoordinationUnavailable, NotNow

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.history.sizing import MIB, PoolLoad, recommend_pool_settings
 from celeriac.observe.demand import Arrival, peak_load, slots_needed_for_max_wait
+from celeriac.observe.sizing import MIB, PoolLoad, recommend_pool_settings
 from celeriac.plan import Pool, check, read_plan
 from celeriac.plan.tables.queues import Autoscale, Replicas, Resources
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals, Histogram

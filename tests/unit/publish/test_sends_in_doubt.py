@@ -11,9 +11,9 @@ import pytest
 
 from applications.inline_shop import MakeShop
 from celeriac import NotSent
+from celeriac.connections import wal
 from celeriac.errors import BrokerUnavailable
 from celeriac.publish import retrying
-from celeriac.stores import wal
 from celeriac.transports.sqlite import messages
 from faults.failing import failing
 from servers.redis_server import RedisServer

@@ -5,9 +5,9 @@ from contextlib import closing
 
 import pytest
 
+from celeriac.connections import sqlite
 from celeriac.errors import RecordsUnavailable
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, database
-from celeriac.stores import sqlite
 
 LETTER = Letter(id="a", reason="failed", queue="default", died_at=100.0, body=b"", digest="one")
 EVERY = LetterFilter()

@@ -15,9 +15,9 @@ from celery import chord, signals
 import celeriac
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Policy
-from celeriac.compat.celery import BODY_FIELD
-from celeriac.control.letters import DeadLetterService, letter_filter
+from celeriac.control.deadletters.service import DeadLetterService, letter_filter
 from celeriac.errors import NotNow
+from celeriac.internals.celery import BODY_FIELD
 from celeriac.plan import Batch, Retry, Security, Sender
 from celeriac.security.encryption import new_key, new_signing_pair
 

@@ -21,9 +21,9 @@ from celery.app.trace import build_tracer
 import celeriac
 from celeriac.backends import base, chords, sql, sqlite_file
 from celeriac.backends.buffer import ResultBuffer
+from celeriac.connections import wal
+from celeriac.connections.space import SPARE_BYTES
 from celeriac.errors import BrokerUnavailable
-from celeriac.stores import wal
-from celeriac.stores.space import SPARE_BYTES
 from celeriac.system.polling import wait_until_readable
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.transports.sqlite import bursts, sending

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.worker.runs import RunKind, Runs, Verdict
+from celeriac.worker.run_ids import RunKind, Runs, Verdict
 
 KINDS = {"s": RunKind.SHARED, "a": RunKind.ALONE, "c": RunKind.CRASHED, "x": RunKind.STOPPED}
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from celery import Celery, Task
 from celery.local import Proxy
 
-from celeriac.compat.celery import has_created_other_app
 from celeriac.errors import PlanError
+from celeriac.internals.celery import has_created_other_app
 from celeriac.plan import Plan
 from celeriac.runtime import Runtime
 

@@ -13,7 +13,7 @@ from itertools import islice
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.coordination import tables_exist
 from celeriac.flow import get_flow_control
 from celeriac.flow.blocked.export import is_same_store

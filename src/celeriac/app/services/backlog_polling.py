@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from celery import Celery
 
-from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.demand import zero_counts_of_paused_queues
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.app.pending_stores.demand import zero_counts_of_paused_queues
 from celeriac.events import emit
 from celeriac.executors.autoscale import QueueSample
 from celeriac.pending import PendingCounts

@@ -12,8 +12,8 @@ from celery.worker import state
 from celery.worker.control import inspect_command
 
 from celeriac import __version__, events
-from celeriac.compat.worker import snapshot_request_set
 from celeriac.executors import stacks
+from celeriac.internals.worker import snapshot_request_set
 from celeriac.observe import worker_errors
 from celeriac.worker import task_lines
 from celeriac.worker.request import list_stopping_tasks

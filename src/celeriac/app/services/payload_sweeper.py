@@ -19,7 +19,7 @@ import msgspec
 from celery import states
 from msgspec.structs import replace
 
-from celeriac.app.pending.registry import PendingTasks
+from celeriac.app.pending_stores.registry import PendingTasks
 from celeriac.coordination.documents import overwrite_document
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext

@@ -9,9 +9,9 @@ from typing import Any
 from celery import Celery, bootsteps
 
 from celeriac.backends.sql import SqlBackend
+from celeriac.connections import SQL_SCHEMES
 from celeriac.payloads import payload_store_of
 from celeriac.runtime import flow_of
-from celeriac.stores import SQL_SCHEMES
 from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
 

@@ -22,18 +22,18 @@ from celeriac.app.setup.settings import (
     broker_dependent_settings,
     broker_transport_options_from_plan,
 )
-from celeriac.compat.celery import (
+from celeriac.errors import PlanError
+from celeriac.internals.celery import (
     clear_cached_pool_and_backend,
     has_used_broker,
 )
-from celeriac.compat.configuration import (
+from celeriac.internals.configuration import (
     ChangeNotifyingDict,
     call_on_setting_change,
     is_set,
     remove_assignment,
     write_settings,
 )
-from celeriac.errors import PlanError
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute

@@ -14,7 +14,7 @@ def create_flow_control(plan: Plan, app: Celery) -> FlowControl:
 
     def open_search() -> PendingSearch:
         # A process that only sends rarely searches, so it does not import the stores of pending tasks.
-        from celeriac.app.pending.predecessors import LostDependencyDetector  # noqa: PLC0415
+        from celeriac.app.pending_stores.predecessors import LostDependencyDetector  # noqa: PLC0415
 
         return LostDependencyDetector(app)
 

@@ -15,11 +15,11 @@ from celery import Celery, concurrency, signals
 from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
 from celeriac.app.setup.adoption import adopt
 from celeriac.app.setup.factory import create_app
-from celeriac.compat.app_lookup import find_app
-from celeriac.compat.celery import has_user_created_app, resolve_app_proxy
-from celeriac.compat.configuration import write_settings
 from celeriac.errors import AppError
 from celeriac.events import emit
+from celeriac.internals.app_lookup import find_app
+from celeriac.internals.celery import has_user_created_app, resolve_app_proxy
+from celeriac.internals.configuration import write_settings
 from celeriac.plan import PLAN_VARIABLE, Plan, find_plan, read_plan
 from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE

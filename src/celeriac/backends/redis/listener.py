@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from typing import Any
 
-from celeriac.stores.redis_listener import ResultListener
+from celeriac.connections.redis_listener import ResultListener
 from celeriac.system.forks import ProcessLocal
 
 _listeners: ProcessLocal[weakref.WeakKeyDictionary[Any, dict[str, ResultListener]]] = ProcessLocal(

@@ -12,10 +12,10 @@ from redis import exceptions
 
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.order import TaskAttempt
+from celeriac.connections.redis_errors import RedisErrorKind, classify_error, error_message
+from celeriac.connections.redis_scripts import ScriptRunner
+from celeriac.connections.scripts import LuaScript, fit_arguments, read_script
 from celeriac.errors import ResultsError, ResultsUnavailable
-from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
-from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import LuaScript, fit_arguments, read_script
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}

@@ -13,8 +13,8 @@ from celeriac.console.context import ConsoleContext, ReadResult
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
 from celeriac.doctor.advice import read_pool_advice
 from celeriac.errors import ConsoleError
-from celeriac.history.sizing import PoolAdvice
 from celeriac.message.user_data import Public
+from celeriac.observe.sizing import PoolAdvice
 from celeriac.observe.task_stats import TaskStats, compute_task_statistics
 from celeriac.records.activity import group_by
 from celeriac.records.stats import PERIODS, StatsPeriod, StatsRow

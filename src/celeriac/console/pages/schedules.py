@@ -26,7 +26,7 @@ from celeriac.console.page import (
 from celeriac.console.pages.task import REVEAL_PARAMETER, authorize_and_audit_reveal, task_page_path
 from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
-from celeriac.control.runs import lifecycle_state
+from celeriac.control.history import lifecycle_state
 from celeriac.control.scheduling.occurrences import Occurrence, read_run_state
 from celeriac.control.scheduling.origins import describe_origin
 from celeriac.control.scheduling.schedules import ScheduleReport, open_schedule_service

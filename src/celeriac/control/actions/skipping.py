@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from celery import states
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.fleet.worker_queries import open_remote_control

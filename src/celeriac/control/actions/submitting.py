@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.control.acting import audited_action
 from celeriac.errors import ConsoleError
+from celeriac.internals.sending import describe_argument_mismatch
 from celeriac.plan import Plan
 from celeriac.publish import send_many
 from celeriac.units import format_count

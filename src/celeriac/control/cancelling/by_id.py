@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from celery.states import READY_STATES, SUCCESS
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.cancelling.lookups import find_held_tasks, read_result_state

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling.lookups import find_search_failure, get_queue_report

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from celery import states
 
-from celeriac.compat.python import cached_property
 from celeriac.control.deadletters.family import is_trusted, read_newest_letters
 from celeriac.deadletters.call import read_canvas
 from celeriac.flow import get_flow_control
 from celeriac.flow.waits.dependencies import parse_dependency_header_item
+from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.message.dependencies import split_event
 from celeriac.records import DeadLetterStore, Letter, LetterFilter

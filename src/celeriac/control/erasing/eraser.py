@@ -11,14 +11,14 @@ import msgspec
 from celeriac.backends.chords import ChordBackend
 from celeriac.control import cancelling
 from celeriac.control.acting import audited_action, describe_by_id_or_count
+from celeriac.control.deadletters.service import OPEN, DeadLetterService
 from celeriac.control.erasing.coordination import (
     delete_expired_rows,
     erase_key_documents,
     erase_task_documents,
 )
 from celeriac.control.erasing.finding import Targets, find_targets, in_chunks
-from celeriac.control.letters import OPEN, DeadLetterService
-from celeriac.control.runs import key_headers
+from celeriac.control.history import key_headers
 from celeriac.coordination import tables_exist
 from celeriac.errors import AppError
 from celeriac.flow import get_flow_control

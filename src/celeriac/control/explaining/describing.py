@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from celeriac.control.explaining.results import BackendResult
 from celeriac.control.explaining.verdict import error_as_clause
-from celeriac.control.runs import lifecycle_state
+from celeriac.control.history import lifecycle_state
 from celeriac.message.description import TaskDescription
 from celeriac.pending import PendingTask
 from celeriac.pending.states import LIFECYCLE, UNFINISHED, state_word

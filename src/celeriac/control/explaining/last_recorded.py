@@ -9,7 +9,7 @@ from celeriac.control.explaining.verdict import (
     VerdictText,
     error_as_clause,
 )
-from celeriac.control.runs import current_state_start_time, workers_that_ran_task
+from celeriac.control.history import current_state_start_time, workers_that_ran_task
 from celeriac.records import RunRecord, RunState
 from celeriac.records.run import latest_generation
 from celeriac.units import format_local_time

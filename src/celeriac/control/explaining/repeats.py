@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from celeriac.control.actions.steps import SUSPENSION_CAUSES
-from celeriac.control.runs import History
+from celeriac.control.history import History
 from celeriac.records import FINAL, RunEvent, RunFilter, RunRecord, without_blocked_starts
 
 RepeatKind = Literal[

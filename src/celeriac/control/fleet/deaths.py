@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac.control.explaining.repeats import describe_interruption
 from celeriac.control.fleet.processes import ProcessState
-from celeriac.control.runs import History
+from celeriac.control.history import History
 from celeriac.message.user_data import Public
 from celeriac.observe.heartbeat import BEAT_EVERY_S
 from celeriac.records import RunEvent, RunFilter, RunRecord, without_blocked_starts

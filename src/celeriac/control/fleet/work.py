@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.demand import count_runnable_tasks
-from celeriac.app.pending.monitor import PendingTaskCounter
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.app.pending_stores.demand import count_runnable_tasks
+from celeriac.app.pending_stores.monitor import PendingTaskCounter
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.broker import LoadApp, list_live_consumers, queue_states_with_consumer_counts
 from celeriac.control.fleet.worker_queries import live_local_worker_heartbeats, pool_of_worker

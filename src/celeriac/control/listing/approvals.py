@@ -9,7 +9,7 @@ from itertools import islice
 import msgspec
 from celery import Celery
 
-from celeriac.app.pending.blocked import BlockedTaskStore
+from celeriac.app.pending_stores.blocked import BlockedTaskStore
 from celeriac.control.actions.steps import read_checkpoints
 from celeriac.message.dependencies import split_event
 from celeriac.message.user_data import Public

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
 from celeriac.control.broker import unknown_queue_error
 from celeriac.message.user_data import Masked, Public

@@ -7,7 +7,7 @@ import time
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
-from celeriac.control.runs import History
+from celeriac.control.history import History
 from celeriac.records import FailureSummary, RunFilter, RunRecord, fault_id
 
 #: Only this many of the newest failures are grouped.

@@ -14,13 +14,13 @@ from dataclasses import dataclass, field
 
 from celery import Celery
 
+from celeriac.control.history import History
 from celeriac.control.listing.membership import (
     MAX_RUNS,
     UNSEARCHABLE,
     decode_pending_messages,
     upcoming_steps,
 )
-from celeriac.control.runs import History
 from celeriac.errors import RecordsError
 from celeriac.message.canvas import (
     MAX_STEPS,

@@ -15,9 +15,9 @@ from celery import Celery
 from kombu.serialization import prepare_accept_content
 from msgspec.structs import replace
 
-from celeriac.app.pending import PendingTasks
-from celeriac.app.pending.revoking import to_kombu_message
-from celeriac.control.runs import History
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.app.pending_stores.revoking import to_kombu_message
+from celeriac.control.history import History
 from celeriac.errors import CeleriacError
 from celeriac.message import TaskMessage
 from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids

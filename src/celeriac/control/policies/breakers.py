@@ -12,12 +12,12 @@ from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.control.acting import audited_action
+from celeriac.control.history import key_headers
 from celeriac.control.policies.backlogs import (
     applying_to_backlog,
     unreachable_backlog_note,
     wake_tasks_of_breakers,
 )
-from celeriac.control.runs import key_headers
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.errors import FlowError
 from celeriac.flow import BreakerState, SharedBreaker

@@ -13,8 +13,8 @@ import msgspec
 from celery import Celery, states
 from msgspec.structs import replace
 
-from celeriac.app.pending import PendingTasks
-from celeriac.control.runs import History, lifecycle_state
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.control.history import History, lifecycle_state
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.errors import ScheduleError
 from celeriac.message.task import epoch_seconds

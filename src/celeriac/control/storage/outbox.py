@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from celeriac.app.pending.staged import open_outbox
+from celeriac.app.pending_stores.staged import open_outbox
 from celeriac.control.acting import audited_action
 from celeriac.errors import CommandError
 from celeriac.plan import Plan

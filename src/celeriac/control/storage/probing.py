@@ -9,7 +9,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.connections.sql import open_engine_if_database_exists
 from celeriac.control.broker import LoadApp, open_searchable_admin
 from celeriac.control.storage.outbox import read_outbox_report
 from celeriac.control.storage.spool import read_spool_report
@@ -23,7 +24,6 @@ from celeriac.records import DeadLetterStore, LetterCount, LetterFilter
 from celeriac.records.database import has_current_schema
 from celeriac.redaction import redacted
 from celeriac.schedule.leadership import beat_lease_name
-from celeriac.stores.sql import open_engine_if_database_exists
 from celeriac.system.deadlines import start_call
 from celeriac.transports.registry import probe_broker
 from celeriac.transports.settings import BrokerSettings

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
+from celeriac.connections.scripts import ALSO_WHEN_FULL, LuaScript
 from celeriac.coordination.redis.permit_scripts import to_ms
 from celeriac.coordination.starts import ENDED_KEPT, PAGE_SIZE, Start
-from celeriac.stores.scripts import ALSO_WHEN_FULL, LuaScript
 
 #: The KEYS of every script are the copies, the list and, if it is about one start, its mark. ARGV[1] is then its key.
 _READ_MARK = (

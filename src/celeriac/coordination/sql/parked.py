@@ -8,9 +8,9 @@ from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Select, func, select, tuple_
 
+from celeriac.connections.sampling import estimate_counts
 from celeriac.coordination.sql.permit_rows import split_into_chunks
 from celeriac.coordination.sql.tables import IS_PARKED, limits, permits
-from celeriac.stores.sampling import estimate_counts
 
 #: The tasks of a group are counted up to this number, and estimated beyond it.
 COUNTED_MAX = 10_000

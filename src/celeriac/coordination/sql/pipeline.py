@@ -27,12 +27,12 @@ from psycopg.pq.abc import PGresult
 from sqlalchemy import Engine
 from sqlalchemy.exc import DBAPIError
 
+from celeriac.connections.postgres_connection import AutocommitConnection, BoundStatement, has_failed
+from celeriac.connections.postgres_engine import SessionAndSchema, borrow_session
+from celeriac.connections.sampling import INDEX_SETTINGS
 from celeriac.coordination.sql.stalls import mark_as_own
 from celeriac.coordination.sql.tables import WRITE_TIMEOUTS
 from celeriac.coordination.sql.transaction import Reply, late_request_error
-from celeriac.stores.postgres_connection import AutocommitConnection, BoundStatement, has_failed
-from celeriac.stores.postgres_engine import SessionAndSchema, borrow_session
-from celeriac.stores.sampling import INDEX_SETTINGS
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 _PARAMETER = re.compile(r"(?<!:):(\w+)")

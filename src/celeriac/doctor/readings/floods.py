@@ -10,7 +10,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
 from celeriac.control.listing.backlog import SCAN_MAX, Share, read_backlog
 from celeriac.deadletters import DecodedCall, UnreadableTaskCall, decode_call

@@ -8,6 +8,9 @@ from contextlib import contextmanager, suppress
 from sqlalchemy import Connection, text
 from sqlalchemy.exc import SQLAlchemyError
 
+from celeriac.connections.postgres import TableOwner, owner_of
+from celeriac.connections.postgres_schema import survey_schemas
+from celeriac.connections.sql import close_engine, open_connection, open_engine
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_postgres_url
@@ -15,9 +18,6 @@ from celeriac.plan.postgres import parse_url, store_url_in_broker_database
 from celeriac.plan.stores import stores_of
 from celeriac.records.tables import TABLES
 from celeriac.redaction import redacted_url
-from celeriac.stores.postgres import TableOwner, owner_of
-from celeriac.stores.postgres_schema import survey_schemas
-from celeriac.stores.sql import close_engine, open_connection, open_engine
 from celeriac.system.deadlines import deadline
 from celeriac.units import format_count
 

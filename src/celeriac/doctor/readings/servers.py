@@ -14,11 +14,11 @@ from kombu.exceptions import ChannelError
 from sqlalchemy import text
 
 from celeriac.app.setup.broker_selection import supports_remote_control
+from celeriac.connections import REDIS_SCHEMES
+from celeriac.connections.sql import close_engine, open_connection, open_engine
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import main_stores_of
-from celeriac.stores import REDIS_SCHEMES
-from celeriac.stores.sql import close_engine, open_connection, open_engine
 from celeriac.transports.driver import transport_extensions_or_default
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
@@ -59,7 +59,7 @@ def read_store_servers(plan: Plan) -> list[StoreServer]:
 
 
 def _read_redis(url: str) -> StoreServer:
-    from celeriac.stores.redis import open_redis  # noqa: PLC0415 - optional dependency
+    from celeriac.connections.redis import open_redis  # noqa: PLC0415 - optional dependency
 
     with open_redis(url) as client:
         from redis import ResponseError  # noqa: PLC0415 - `open_redis` explains a missing package

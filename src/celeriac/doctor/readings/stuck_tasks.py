@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from celery.states import ALL_STATES
 
-from celeriac.app.pending import PendingTasks
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.actions.steps import describe_position, read_checkpoints, seconds_without_checkpoint
 from celeriac.control.explaining.progress import inspect_running_task
 from celeriac.control.fleet.worker_queries import find_task_on_workers
-from celeriac.control.runs import History
+from celeriac.control.history import History
 from celeriac.control.scheduling.schedules import ScheduleReport
 from celeriac.doctor.explaining.code_locations import Location, locate
 from celeriac.errors import CoordinationError

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 from celery import Task
 from celery.utils.functional import arity_greater, head_from_fun
 
-from celeriac.app.pending.revoking import to_kombu_message
-from celeriac.compat.sending import describe_argument_mismatch
-from celeriac.compat.validation import find_pydantic_validator
+from celeriac.app.pending_stores.revoking import to_kombu_message
 from celeriac.deadletters import DecodedCall, Letter
 from celeriac.doctor.release_checks.manifests import binding_error
 from celeriac.errors import WrongCall
+from celeriac.internals.sending import describe_argument_mismatch
+from celeriac.internals.validation import find_pydantic_validator
 from celeriac.message.arguments import declared_signature
 from celeriac.message.codec import body_to_bytes
 from celeriac.pending import StoredMessage

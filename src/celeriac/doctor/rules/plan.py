@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-from celeriac.compat.source_digests import UNTESTED_CELERY_FIX, describe_untested_celery
 from celeriac.deadletters import UnreadableTaskCall, load_letter_call
 from celeriac.doctor.finding import (
     INCONCLUSIVE,
@@ -23,6 +22,7 @@ from celeriac.doctor.readings import fast_paths
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
 from celeriac.doctor.release_checks.stored_calls import argument_doubt, argument_mismatch, likely_new_name
 from celeriac.errors import PayloadError, PlanError
+from celeriac.fast_paths.source_digests import UNTESTED_CELERY_FIX, describe_untested_celery
 from celeriac.redaction import redacted, shell_quote
 from celeriac.units import format_count, format_elapsed_seconds, format_local_time
 

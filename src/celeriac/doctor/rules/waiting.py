@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from celeriac.app.pending.fallback import inactive_broker_store_name
+from celeriac.app.pending_stores.fallback import inactive_broker_store_name
 from celeriac.control.listing.dead_parts import ChordWithDeadParts
 from celeriac.control.policies.breakers import BreakerReport
 from celeriac.doctor.finding import (

@@ -16,7 +16,6 @@ from celery.worker import state as celery_state
 from kombu.asynchronous import Hub, set_event_loop
 from kombu.connection import Connection
 
-from celeriac.compat.configuration import write_settings
 from celeriac.executors.processes import dispatched
 from celeriac.executors.processes.commands import SlotCommandServer
 from celeriac.executors.processes.due_tasks import SlotTimer
@@ -28,10 +27,11 @@ from celeriac.executors.processes.slot_memory import WATCHED_FOR_S, Field, SlotH
 from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.executors.processes.task_socket import Report, TaskSocket
 from celeriac.executors.processes.work import InlineSlotPool
+from celeriac.internals.configuration import write_settings
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.waker import EventLoopWaker
-from celeriac.worker.runs import RUNS
+from celeriac.worker.run_ids import RUNS
 
 #: The longest that kombu's event loop sleeps.
 _REPORT_INTERVAL_S = 10.0

@@ -8,10 +8,10 @@ from typing import Any
 
 from celery.worker.consumer.control import Control
 
-from celeriac.compat.worker import FixedPrefetchMixin
 from celeriac.executors.processes.commands import ControlCommandHandlers
 from celeriac.executors.processes.dispatched import DispatchedReceiver
 from celeriac.executors.processes.rate_limits import SharedTokenBucket
+from celeriac.internals.worker import FixedPrefetchMixin
 from celeriac.transports.driver import Receiver
 from celeriac.worker.consumer import Consumer
 

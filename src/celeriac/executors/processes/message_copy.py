@@ -14,8 +14,8 @@ from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
-from celeriac.compat.json import FastJsonDecodeMixin
-from celeriac.compat.kombu import mark_acked_without_notifying_broker
+from celeriac.fast_paths.json import FastJsonDecodeMixin
+from celeriac.internals.kombu import mark_acked_without_notifying_broker
 from celeriac.security import message_before_decryption, message_guard_of
 
 if TYPE_CHECKING:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.compat.celery import current_task
+from celeriac.internals.celery import current_task
 from celeriac.system.running_tasks import RUNNING
 
 

@@ -1,1 +1,1 @@
-"""The parts of `admission`, which is the sender's side of flow control."""
+"""The sender's side of flow control: `admission` and its parts."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from celeriac.connections import REDIS_SCHEMES
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -12,7 +13,6 @@ from celeriac.flow.permits.worker_limits import is_any_worker_sweeping_store
 from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage
 from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, Send
-from celeriac.stores import REDIS_SCHEMES
 from celeriac.system.deadlines import waiting_clock
 
 T = TypeVar("T")

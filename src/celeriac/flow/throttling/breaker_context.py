@@ -13,9 +13,9 @@ from typing import Any, Self, TypeVar, cast
 
 from celery import Celery, current_app
 
-from celeriac.compat.celery import current_task
 from celeriac.errors import AppError
 from celeriac.flow.control import FlowControl
+from celeriac.internals.celery import current_task
 from celeriac.message.received import running_message
 from celeriac.plan import Breaker
 from celeriac.runtime import flow_of

@@ -16,7 +16,6 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.compat.celery import current_task
 from celeriac.errors import CoordinationError, FlowError, NotNow
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -24,6 +23,7 @@ from celeriac.flow.exceptions import Blocked
 from celeriac.flow.throttling.costs import require_within_rate, whole_cost
 from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger, decode_ledger
 from celeriac.flow.throttling.rates import deferral_error, outage_error
+from celeriac.internals.celery import current_task
 from celeriac.units import format_duration, parse_duration
 
 #: The duration comes from another service, whose mistake must not stop a limit for days.

@@ -17,11 +17,11 @@ from celery import signals, states
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.buffer import BUFFER
-from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
+from celeriac.internals.python import cached_property
 from celeriac.system.deadlines import call_with_timeout
 from celeriac.system.loops import BackgroundLoop
 

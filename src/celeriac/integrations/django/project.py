@@ -16,9 +16,9 @@ from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
 
 from celeriac.app import adopt, load_app
-from celeriac.compat.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
+from celeriac.internals.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.plan import Plan, check
 from celeriac.plan.model import DJANGO_APP
 from celeriac.tasks import Runtime

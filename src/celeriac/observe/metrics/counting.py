@@ -16,9 +16,9 @@ from typing import Any
 from celery import Celery, signals, states
 
 from celeriac import events
-from celeriac.compat.python import cached_property
 from celeriac.events import emit
 from celeriac.flow.exceptions import Cancelled, TaskSuspended
+from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage, wire
 from celeriac.observe.metrics.counts import CounterFileDirectory, MappedCounterFile
 from celeriac.observe.metrics.names import (

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from celery.apps.multi import NamespacedOptionParser
 
-from celeriac.compat.multi import NodeOptionsParser
+from celeriac.internals.multi import NodeOptionsParser
 
 #: The subcommands of `celery multi` that start workers.
 _STARTING = ("start", "restart")

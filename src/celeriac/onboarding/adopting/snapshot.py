@@ -192,7 +192,7 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
     conf = app.conf
     from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415 - the project must import Celery first
 
-    from celeriac.compat.configuration import is_set  # noqa: PLC0415
+    from celeriac.internals.configuration import is_set  # noqa: PLC0415
     from celeriac.plan.app_urls import AppUrls  # noqa: PLC0415
 
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
@@ -345,10 +345,10 @@ def _import_app_with_optional_plan(app_path: str, plan: str | None) -> Any:
 
         # The draft is in a temporary directory until it is verified, but its paths are relative to the project.
         return load_app(msgspec.structs.replace(read_plan(plan), folder=Path.cwd()), app_path)
-    from celeriac.compat.app_lookup import find_app  # noqa: PLC0415
+    from celeriac.internals.app_lookup import find_app  # noqa: PLC0415
 
     app = find_app(app_path)
-    from celeriac.compat.celery import resolve_app_proxy  # noqa: PLC0415
+    from celeriac.internals.celery import resolve_app_proxy  # noqa: PLC0415
 
     return resolve_app_proxy(app)
 
@@ -400,7 +400,7 @@ def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
 
 def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
-    from celeriac.compat.configuration import KNOWN_SETTINGS, OLD_SETTINGS, own_layers  # noqa: PLC0415
+    from celeriac.internals.configuration import KNOWN_SETTINGS, OLD_SETTINGS, own_layers  # noqa: PLC0415
 
     conf = app.conf
     prefix = (conf.prefix or "").upper()

@@ -8,7 +8,7 @@ from celery import Celery
 
 from celeriac.control.broker import queue_reports_without_dead_letter_counts
 from celeriac.control.explaining.verdict import format_error
-from celeriac.control.runs import History
+from celeriac.control.history import History
 from celeriac.plan import Plan
 from celeriac.records import RunRecord
 

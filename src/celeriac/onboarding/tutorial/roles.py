@@ -10,8 +10,8 @@ from typing import Any
 from celery import Celery
 from celery.canvas import Signature
 
-from celeriac.compat.sending import describe_argument_mismatch
 from celeriac.errors import TutorialError
+from celeriac.internals.sending import describe_argument_mismatch
 
 CHAINS_MAX = 500
 #: A placeholder in the flaky task's arguments for the URL of the tutorial's test service.

@@ -13,9 +13,9 @@ from celery import Celery
 from celery.canvas import chain
 from celery.result import AsyncResult
 
-from celeriac.compat.python import cached_property
-from celeriac.control.letters import OPEN, DeadLetterService, letter_filter
+from celeriac.control.deadletters.service import OPEN, DeadLetterService, letter_filter
 from celeriac.errors import CeleriacError, TutorialError
+from celeriac.internals.python import cached_property
 from celeriac.onboarding.tutorial.counts import QueueAndTaskInspector, QueueMessageCounts
 from celeriac.onboarding.tutorial.processes import TutorialProcessGroup, exit_if_signalled
 from celeriac.onboarding.tutorial.roles import TaskCall, TutorialTasks

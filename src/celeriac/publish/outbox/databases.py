@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Engine, NullPool, create_engine
 
+from celeriac.connections.postgres import LIBPQ_DEFAULTS
+from celeriac.connections.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
 from celeriac.errors import SendingError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_postgres_url
 from celeriac.plan.postgres import parse_url
-from celeriac.stores.postgres import LIBPQ_DEFAULTS
-from celeriac.stores.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
 from celeriac.system.forks import reset_after_fork
 
 #: The prefix of a URL that specifies a Django database by its alias.

@@ -12,7 +12,7 @@ from celery import states
 from celery.canvas import group
 from celery.utils.serialization import get_pickleable_exception
 
-from celeriac.compat.celery import CHAIN, CHORD
+from celeriac.internals.celery import CHAIN, CHORD
 from celeriac.steps.children.canvas import Layout, map_layout
 from celeriac.steps.children.reports import missing_result_error
 

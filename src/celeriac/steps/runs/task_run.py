@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 from kombu.serialization import loads, prepare_accept_content
 
-from celeriac.compat.celery import EncodedBody
 from celeriac.flow import FlowControl
 from celeriac.flow.identity import digest_of_arguments
+from celeriac.internals.celery import EncodedBody
 from celeriac.message.received import running_message
 from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest

@@ -80,7 +80,7 @@ def stop_watching_sqlalchemy() -> None:
 def _listen_to_engines() -> None:
     from sqlalchemy import Connection, Engine, event  # noqa: PLC0415 - importing it is slow
 
-    from celeriac.stores.sql import is_own_connection  # noqa: PLC0415
+    from celeriac.connections.sql import is_own_connection  # noqa: PLC0415
 
     @event.listens_for(Engine, "after_cursor_execute")
     def note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
@@ -93,7 +93,7 @@ def _listen_to_engines() -> None:
 
 
 def _commits_at_once(connection: Any) -> bool:
-    from celeriac.compat.sqlalchemy import is_autocommit  # noqa: PLC0415 - it imports the ORM
+    from celeriac.internals.sqlalchemy import is_autocommit  # noqa: PLC0415 - it imports the ORM
 
     if connection.get_transaction() is None:
         return True

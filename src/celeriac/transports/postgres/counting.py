@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from celeriac.stores.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql
+from celeriac.connections.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql
 from celeriac.transports.admin import DEFERRAL_REASONS, DeferredMessageCount, QueueState
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.schema import NOW

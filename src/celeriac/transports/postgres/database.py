@@ -14,10 +14,10 @@ from celeriac.transports.postgres import errors
 import psycopg
 from psycopg.abc import Params
 
+from celeriac.connections.postgres_connection import AutocommitConnection, create_tables, read_format_version
+from celeriac.connections.postgres_pool import ConnectionPool, PoolLimits, get_shared_connection_pool
+from celeriac.connections.sampling import FORCE_INDEXES
 from celeriac.plan.postgres import PostgresUrl
-from celeriac.stores.postgres_connection import AutocommitConnection, create_tables, read_format_version
-from celeriac.stores.postgres_pool import ConnectionPool, PoolLimits, get_shared_connection_pool
-from celeriac.stores.sampling import FORCE_INDEXES
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.postgres.schema import VERSION, schema_sql
 

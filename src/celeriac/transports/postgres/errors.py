@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 
+from celeriac.connections.postgres import is_out_of_connections
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.origin import install_command
 from celeriac.plan.postgres import PostgresUrl, parse_broker_url
 from celeriac.redaction import redacted, redacted_url
-from celeriac.stores.postgres import is_out_of_connections
 
 if importlib.util.find_spec("psycopg") is None:
     raise BrokerError(

@@ -24,8 +24,8 @@ from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.pacing import BURST_COALESCE_S, BURST_LASTS_S, COALESCE_S
 
 # isort: split
-from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener, Subscriber
-from celeriac.stores.postgres_pool import ConnectionPool
+from celeriac.connections.postgres_listener import NotificationChannel, NotificationListener, Subscriber
+from celeriac.connections.postgres_pool import ConnectionPool
 
 _QUEUES_REMEMBERED = 1000
 #: The prefix of a payload that announces a burst. Earlier releases ignore it as the name of an unknown queue.

@@ -9,7 +9,7 @@ from uuid import uuid4
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 from kombu.exceptions import ChannelError
 
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 from celeriac.message.keys import IdempotencyKey
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.rows import receipt_of_key

@@ -8,9 +8,9 @@ import msgspec
 import psycopg
 from psycopg.rows import dict_row
 
+from celeriac.connections.postgres_connection import AutocommitConnection
 from celeriac.plan import Plan
 from celeriac.plan.postgres import parse_broker_url
-from celeriac.stores.postgres_connection import AutocommitConnection
 from celeriac.transports.postgres.schema import PLANS_EXCHANGE
 from celeriac.transports.readings import PostgresState
 

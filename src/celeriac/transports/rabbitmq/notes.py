@@ -12,7 +12,7 @@ from typing import Any
 from amqp import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 
-from celeriac.compat.python import cached_property
+from celeriac.internals.python import cached_property
 from celeriac.transports.rabbitmq.identity import declare_token_exchange
 
 #: The documented permissions for crash counts cover this prefix.

@@ -18,8 +18,8 @@ from amqp.exceptions import (  # type: ignore[import-untyped]
 )
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
 
-from celeriac.compat.amqp import NonBlockingPassiveDeclare
 from celeriac.events import emit
+from celeriac.internals.amqp import NonBlockingPassiveDeclare
 from celeriac.system.backoff import doubled_delay_s
 from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token

@@ -23,10 +23,10 @@ from amqp.exceptions import (  # type: ignore[import-untyped]
 from amqp.method_framing import frame_handler  # type: ignore[import-untyped]
 from kombu.exceptions import OperationalError
 
-from celeriac.compat import amqp as compat
-from celeriac.compat.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.internals import amqp as internals
+from celeriac.internals.amqp import BufferedTcpTransport, ReconnectableTransport
 from celeriac.plan import Plan
 from celeriac.plan.brokers import RABBITMQ
 from celeriac.system import silence
@@ -64,7 +64,7 @@ _HAND_OVER_POLL_S = 0.005
 _HEADER_FRAME = 2
 
 
-class Connection(compat.Connection):
+class Connection(internals.Connection):
     """A py-amqp connection that uses Celeriac's channels and tolerates malformed message properties.
 
     Args:

@@ -14,11 +14,11 @@ from kombu.utils.encoding import bytes_to_str
 from kombu.utils.json import loads
 from redis import exceptions
 
-from celeriac.compat.transports import consumer_callback_for_queue
+from celeriac.connections.redis_errors import RedisErrorKind, classify_error
+from celeriac.connections.redis_subscriber import Publication, Subscriber
 from celeriac.errors import BrokerError
 from celeriac.events import emit
-from celeriac.stores.redis_errors import RedisErrorKind, classify_error
-from celeriac.stores.redis_subscriber import Publication, Subscriber
+from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.errors import to_broker_error
 

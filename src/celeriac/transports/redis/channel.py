@@ -8,10 +8,10 @@ from contextlib import suppress
 from itertools import groupby
 from typing import Any
 
-from celeriac.compat import redis_transport as stock
+from celeriac.connections.redis_options import sentinel_connection_options
 from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
 from celeriac.events import emit
-from celeriac.stores.redis_options import sentinel_connection_options
+from celeriac.internals import redis_transport as stock
 from celeriac.transports.channel import LeasingChannel as Leasing
 from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
 from celeriac.transports.redis.broadcasts import BroadcastReceiver

@@ -10,13 +10,13 @@ from typing import Any
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
+from celeriac.connections.redis_connection import configure_pool
+from celeriac.connections.redis_errors import CONNECTION_ERRORS
+from celeriac.connections.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
+from celeriac.connections.resp import Argument, encode_command
+from celeriac.connections.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.errors import BrokerUnavailable
-from celeriac.stores.redis_connection import configure_pool
-from celeriac.stores.redis_errors import CONNECTION_ERRORS
-from celeriac.stores.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
-from celeriac.stores.resp import Argument, encode_command
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript, encode_script_call
+from celeriac.internals.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 from celeriac.transports.redis.errors import to_broker_error
 

@@ -8,12 +8,12 @@ from typing import Any, Generic, TypeVar
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import Address, cluster_redirection_code
+from celeriac.connections.redis_cluster import ClusterTopology
+from celeriac.connections.redis_errors import CONNECTION_ERRORS
+from celeriac.connections.resp import Argument
+from celeriac.connections.scripts import EncodedScriptKeys, LuaScript
 from celeriac.errors import BrokerError, BrokerUnavailable
-from celeriac.stores.redis_cluster import ClusterTopology
-from celeriac.stores.redis_errors import CONNECTION_ERRORS
-from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
+from celeriac.internals.redis_connection import Address, cluster_redirection_code
 from celeriac.transports.redis.client import Client, KeyTrackingCommands
 from celeriac.transports.redis.errors import to_broker_error
 

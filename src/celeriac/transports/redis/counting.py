@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.connections.scripts import read_script
 from celeriac.message import wire
 from celeriac.pending.search_limits import PAGE_BYTES
-from celeriac.stores.scripts import read_script
 from celeriac.transports.admin import DEFERRAL_REASONS, DeferredMessageCount, QueueState
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.envelope import sent_time_from_tag

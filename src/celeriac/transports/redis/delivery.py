@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac.connections.resp import Argument
+from celeriac.connections.scripts import EncodedScriptKeys
 from celeriac.errors import BrokerError
-from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.system.backoff import idle_poll_interval_s
 from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from kombu.utils.json import dumps
 
-from celeriac.compat.json import encodes_same_in_msgspec_and_kombu
+from celeriac.fast_paths.json import encodes_same_in_msgspec_and_kombu
 from celeriac.transports.payload import effective_ttl_s
 from celeriac.transports.sending import OutgoingMessage
 

@@ -18,7 +18,7 @@ if importlib.util.find_spec("redis") is None:
 from redis import backoff, exceptions
 from redis.retry import Retry
 
-from celeriac.stores.redis_errors import RedisErrorKind, classify_error, error_message
+from celeriac.connections.redis_errors import RedisErrorKind, classify_error, error_message
 
 
 def no_retry_policy() -> Retry:

@@ -21,9 +21,9 @@ from uuid import uuid4
 
 import msgspec
 
+from celeriac.connections.scripts import EncodedScriptKeys
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
-from celeriac.stores.scripts import EncodedScriptKeys
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports import lease
 from celeriac.transports.redis.client import Client

@@ -6,8 +6,8 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
+from celeriac.connections.scripts import read_script
 from celeriac.coordination.redis.permit_scripts import SHARED_KEYS
-from celeriac.stores.scripts import read_script
 from celeriac.transports.readings import TASK_RESULTS, MemoryShare
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.reading import SCRIPTS_FOLDER

@@ -23,12 +23,12 @@ from typing import Any
 
 from redis import exceptions
 
-from celeriac.compat.redis_connection import (
+from celeriac.connections.redis_errors import RedisErrorKind, classify_error
+from celeriac.events import emit
+from celeriac.internals.redis_connection import (
     create_unpooled_connection,
     socket_of_connection,
 )
-from celeriac.events import emit
-from celeriac.stores.redis_errors import RedisErrorKind, classify_error
 from celeriac.system.backoff import IDLE_POLL_MAX_S
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.client import Client, KeyTrackingCommands

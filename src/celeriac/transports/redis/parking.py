@@ -9,13 +9,13 @@ from typing import Any
 import msgspec
 from kombu.utils.json import dumps
 
-from celeriac.compat.json import encodes_same_in_msgspec_and_kombu
+from celeriac.connections.resp import Argument
+from celeriac.connections.scripts import LuaScript
 from celeriac.coordination.permits import Gate
 from celeriac.coordination.redis.permit_scripts import GATED_PUSH
+from celeriac.fast_paths.json import encodes_same_in_msgspec_and_kombu
 from celeriac.message import TaskMessage
 from celeriac.message.codec import body_to_bytes
-from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import LuaScript
 from celeriac.transports.redis.envelope import BROKER_PROPERTIES
 from celeriac.transports.redis.scripts import SEND
 

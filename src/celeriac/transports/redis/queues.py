@@ -12,12 +12,12 @@ from redis import Connection as PlainConnection
 from redis import ConnectionPool, SSLConnection
 from redis.exceptions import RedisError
 
-from celeriac.compat import redis_transport as stock
-from celeriac.compat.redis_connection import Address, MasterConnection, MasterTlsConnection
+from celeriac.connections.redis_cluster import ClusterTopology
+from celeriac.connections.redis_connection import configure_pool
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
+from celeriac.internals import redis_transport as stock
+from celeriac.internals.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.message.keys import IdempotencyKey
-from celeriac.stores.redis_cluster import ClusterTopology
-from celeriac.stores.redis_connection import configure_pool
 from celeriac.transports.purging import ObservedPurgeMixin
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient

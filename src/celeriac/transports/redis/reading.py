@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from celeriac.connections.scripts import LuaScript, read_script
 from celeriac.pending.search_limits import PAGE_BYTES, SearchMeter
-from celeriac.stores.scripts import LuaScript, read_script
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.keys import KeyNames
 

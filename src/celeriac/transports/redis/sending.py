@@ -12,11 +12,11 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from celeriac.connections.resp import Argument
+from celeriac.connections.scripts import EncodedScriptKeys, LuaScript
 from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.message import wire
-from celeriac.stores.resp import Argument
-from celeriac.stores.scripts import EncodedScriptKeys, LuaScript
 from celeriac.system.clock import Clock
 from celeriac.system.deadlines import discount_own_work
 from celeriac.system.forks import reset_after_fork, reset_if_forked

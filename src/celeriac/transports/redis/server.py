@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import time
 
+from celeriac.connections.scripts import LuaScript
 from celeriac.errors import BrokerError
-from celeriac.stores.scripts import LuaScript
 from celeriac.transports.readings import Blockage, ServerState
 from celeriac.transports.redis.client import Client
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from typing import Any
 
+from celeriac.connections.scripts import ALSO_WHEN_FULL, LuaScript
 from celeriac.events import emit
 from celeriac.plan import Plan
-from celeriac.stores.scripts import ALSO_WHEN_FULL, LuaScript
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.driver import Receiver
 from celeriac.transports.redis.admin import RedisAdmin

@@ -14,10 +14,10 @@ import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis 
 from kombu.exceptions import VersionMismatch
 from kombu.transport import redis as stock
 
-from celeriac.compat.redis_connection import Address
+from celeriac.connections.redis_cluster import ClusterTopology
 from celeriac.errors import BrokerError, BrokerUnavailable
+from celeriac.internals.redis_connection import Address
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
-from celeriac.stores.redis_cluster import ClusterTopology
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.redis.channel import Channel, ClusterChannel, SentinelChannel
 from celeriac.transports.redis.lease import Lease

@@ -15,8 +15,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.connections.sampling import spread
 from celeriac.message import wire
-from celeriac.stores.sampling import spread
 from celeriac.transports.admin import DEFERRAL_REASONS, DeferredMessageCount, QueueState
 from celeriac.units import parse_timestamp
 

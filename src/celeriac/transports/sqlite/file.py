@@ -7,10 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from celeriac.errors import BrokerCorrupt, BrokerError, BrokerUnavailable
-from celeriac.redaction import shell_quote
-from celeriac.stores.space import disk_is_full
-from celeriac.stores.sqlite import (
+from celeriac.connections.space import disk_is_full
+from celeriac.connections.sqlite import (
     LOCK_WAIT_S,
     Connection,
     FileFormat,
@@ -19,6 +17,8 @@ from celeriac.stores.sqlite import (
     WriteInDoubt,
     open_sqlite,
 )
+from celeriac.errors import BrokerCorrupt, BrokerError, BrokerUnavailable
+from celeriac.redaction import shell_quote
 from celeriac.system.private_files import make_private_folder
 from celeriac.transports.sqlite.location import ParsedBrokerUrl
 

@@ -8,8 +8,8 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from celeriac.compat.python import cached_property
 from celeriac.errors import BrokerError
+from celeriac.internals.python import cached_property
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.units import parse_duration
 

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from celeriac.stores import sqlite
-from celeriac.stores.wal import WriteAheadLog
+from celeriac.connections import sqlite
+from celeriac.connections.wal import WriteAheadLog
 from celeriac.system.forks import no_fork, protect_inherited_from_gc, reset_after_fork
 from celeriac.transports.sqlite import file
 from celeriac.transports.sqlite.file import translating_errors

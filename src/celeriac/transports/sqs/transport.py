@@ -8,8 +8,8 @@ from typing import Any
 
 from kombu.transport.SQS import Transport as KombuTransport
 
-from celeriac.compat.transports import consumer_callback_for_queue
 from celeriac.errors import BrokerUnavailable
+from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.plan.brokers import SQS
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.sqs.channel import Channel

@@ -23,11 +23,11 @@ from kombu.exceptions import ChannelError
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.order import TaskAttempt
 from celeriac.backends.postgres_database import PostgresDatabase
+from celeriac.connections.postgres_connection import AutocommitConnection, NoAnswerError
+from celeriac.connections.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.errors import BrokerError, BrokerUnavailable, QueueFull, ResultsUnavailable
 from celeriac.message import TaskMessage, wire
 from celeriac.plan.postgres import parse_broker_url, parse_url
-from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
-from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.transports import registry
 from celeriac.transports.postgres import pacing, renewal, restoring, schema
 from celeriac.transports.postgres.rows import to_json

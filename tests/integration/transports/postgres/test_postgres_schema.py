@@ -11,6 +11,8 @@ import psycopg
 import pytest
 
 from celeriac.backends.postgres_database import PostgresDatabase
+from celeriac.connections import postgres, postgres_pool, sql
+from celeriac.connections.sql import open_engine
 from celeriac.coordination import open_coordination
 from celeriac.deploy.targets import render
 from celeriac.doctor import run_rules, select_rules
@@ -19,8 +21,6 @@ from celeriac.plan import Plan, check
 from celeriac.plan.postgres import parse_url
 from celeriac.records import AuditLog
 from celeriac.records.database import has_current_schema, upgrade_schema
-from celeriac.stores import postgres, postgres_pool, sql
-from celeriac.stores.sql import open_engine
 from servers.pgbouncer_server import running_pgbouncer
 from servers.postgres_server import DISPOSABLE, running_postgres
 

@@ -16,13 +16,13 @@ import psycopg
 import pytest
 from sqlalchemy.exc import OperationalError
 
+from celeriac.connections import postgres_connection, postgres_listener, postgres_pool, sql
+from celeriac.connections.postgres_connection import AutocommitConnection, NoAnswerError
+from celeriac.connections.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.coordination import ABSENT, ConditionalWrite, open_coordination
 from celeriac.coordination.sql import pipeline, stalls
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
-from celeriac.stores import postgres_connection, postgres_listener, postgres_pool, sql
-from celeriac.stores.postgres_connection import AutocommitConnection, NoAnswerError
-from celeriac.stores.postgres_listener import NotificationChannel, NotificationListener
 from celeriac.system import running_tasks, silence
 from celeriac.system.deadlines import deadline
 from celeriac.system.pool_process import SLOT

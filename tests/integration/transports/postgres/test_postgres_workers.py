@@ -67,7 +67,7 @@ SPARE_CONNECTIONS = 12
 
 #: Makes a process close those connections after 3 s instead of 30 s.
 CLOSE_SPARES_SOONER = """\
-from celeriac.stores import postgres_pool, sql
+from celeriac.connections import postgres_pool, sql
 
 """
 
@@ -224,7 +224,7 @@ def test_plan_that_uses_every_store_needs_no_more_connections_than_documented(
     extra += '[schedules.tick]\ntask = "shop.total"\nargs = [[]]\nevery = "1s"\n[records]\n'
     shop = project(plan=PLAN.format(url=database.url, executor=executor, concurrency=2) + extra, tasks=TASKS)
     shop.write("sitecustomize.py", CLOSE_SPARES_SOONER)
-    monkeypatch.setattr("celeriac.stores.postgres_pool._SPARE_IDLE_S", 3.0)
+    monkeypatch.setattr("celeriac.connections.postgres_pool._SPARE_IDLE_S", 3.0)
     for command in (("worker", "web"), ("beat",), ("recorder",)):
         shop.start_celeriac(*command)
     # The sender's connections have another name, and are counted separately.

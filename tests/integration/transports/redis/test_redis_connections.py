@@ -25,10 +25,10 @@ from redis.sentinel import MasterNotFoundError, Sentinel
 
 import celeriac
 from celeriac.backends.redis.backend import SentinelBackend
+from celeriac.connections.redis import open_redis
+from celeriac.connections.redis_scripts import ScriptRunner
+from celeriac.connections.scripts import LuaScript
 from celeriac.errors import BrokerError, BrokerUnavailable
-from celeriac.stores.redis import open_redis
-from celeriac.stores.redis_scripts import ScriptRunner
-from celeriac.stores.scripts import LuaScript
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis import delivery
 from celeriac.transports.redis.client import Client

@@ -20,9 +20,9 @@ from kombu.asynchronous import Hub
 from redis import Redis
 
 from celeriac import Plan, create_app
-from celeriac.compat.redis_connection import create_unpooled_connection, socket_of_connection
+from celeriac.connections.redis import open_redis
 from celeriac.errors import BrokerUnavailable, ResultsUnavailable
-from celeriac.stores.redis import open_redis
+from celeriac.internals.redis_connection import create_unpooled_connection, socket_of_connection
 from celeriac.system.clock import Clock
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH
@@ -127,7 +127,7 @@ def test_message_is_not_delivered_while_its_requeue_may_still_arrive(connect, li
 
 @pytest.mark.parametrize("prefix", ["", "shop:"])
 def test_broadcasts_resume_after_the_subscription_goes_silent(connect, link, monkeypatch, prefix):
-    monkeypatch.setattr("celeriac.stores.redis_subscriber.PING_AFTER_S", 0.2)
+    monkeypatch.setattr("celeriac.connections.redis_subscriber.PING_AFTER_S", 0.2)
     news = Exchange("news", "fanout")
     worker = connect(link.url, socket_timeout=1, global_keyprefix=prefix)
     received = consume(worker, Queue("listener", news), no_ack=True)

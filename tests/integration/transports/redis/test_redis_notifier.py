@@ -10,7 +10,7 @@ import pytest
 from kombu import Connection, Queue
 from kombu.asynchronous import Hub
 
-from celeriac.stores.redis_connection import DeadlineMixin
+from celeriac.connections.redis_connection import DeadlineMixin
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.redis.scripts import FETCH

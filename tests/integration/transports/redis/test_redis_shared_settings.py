@@ -11,9 +11,9 @@ import pytest
 from redis import Connection, CredentialProvider, Redis
 
 from celeriac import Plan, create_app
+from celeriac.connections.redis import options_inherited_from_broker
 from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import BrokerError, CoordinationError, PlanError
-from celeriac.stores.redis import options_inherited_from_broker
 from faults.redis_faults import FaultyRedis, Proxy
 from servers.redis_server import free_port
 from support.waiting import eventually

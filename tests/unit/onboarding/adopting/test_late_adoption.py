@@ -10,7 +10,7 @@ from kombu import Queue
 from redis import Redis
 
 import celeriac
-from celeriac.compat.celery import default_and_current_apps, set_default_and_current_apps
+from celeriac.internals.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.plan import check
 
 pytestmark = pytest.mark.application

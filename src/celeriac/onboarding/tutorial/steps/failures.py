@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from celeriac.control.letters import letter_filter
+from celeriac.control.deadletters.service import letter_filter
 from celeriac.deadletters import CallEdit
 from celeriac.errors import TutorialError
 from celeriac.onboarding.tutorial.session import TutorialSession

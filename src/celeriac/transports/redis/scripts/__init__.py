@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from celeriac.stores.scripts import read_script
+from celeriac.connections.scripts import read_script
 
 _HERE = Path(__file__).parent
 

@@ -1,5 +1,0 @@
-"""The registry of all stores that hold an app's unfinished tasks, and an adapter for each store."""
-
-from celeriac.app.pending.registry import PendingTasks
-
-__all__ = ["PendingTasks"]

@@ -1,0 +1,150 @@
+"""What all Redis connections have in common: TCP keepalives, and timeouts that observe the caller's deadline."""
+
+from __future__ import annotations
+
+import math
+import socket
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from redis import Connection, exceptions
+from redis.connection import AbstractConnection
+
+from celeriac.connections.redis_sharing import sharing_pool_class
+from celeriac.internals.redis_connection import socket_of_connection
+from celeriac.system import silence
+from celeriac.system.deadlines import size_allowance_s, transfer_time_s
+
+T = TypeVar("T")
+Pool = TypeVar("Pool")
+
+#: The kernel probes a connection after 10 idle seconds, which also keeps it in a NAT's table. It gives up after 25.
+#: macOS calls the first option TCP_KEEPALIVE.
+_KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
+#: A shorter wait without a reply says more about the caller's deadline than about the server.
+_SHORTEST_TELLING_WAIT_S = 0.5
+
+
+def configure_pool(pool: Pool) -> Pool:
+    """Give a redis-py pool's future connections keepalives and deadlines, and let it take part in sharing.
+
+    Explicit keepalive settings are kept.
+    """
+    untyped: Any = pool
+    base, arguments = untyped.connection_class, untyped.connection_kwargs
+    if not isinstance(base, type) or not issubclass(base, AbstractConnection):
+        return pool
+    if issubclass(base, Connection) and arguments.get("socket_keepalive") is not False:
+        arguments["socket_keepalive"] = True
+        arguments["socket_keepalive_options"] = arguments.get("socket_keepalive_options") or {
+            getattr(socket, name): value for name, value in _KEEPALIVE.items() if hasattr(socket, name)
+        }
+    untyped.connection_class = _add_deadlines(base)
+    untyped.__class__ = sharing_pool_class(untyped.__class__)
+    return pool
+
+
+# kombu defines a class for each channel, and that class keeps its channel alive.
+@lru_cache(maxsize=16)
+def _add_deadlines(base: type) -> type:
+    return base if issubclass(base, DeadlineMixin) else type(base.__name__, (DeadlineMixin, base), {})
+
+
+class DeadlineMixin:
+    """Shortens a redis-py connection's timeouts to `silence.timeout_for_s`, and extends them for large requests.
+
+    Attributes:
+        is_hurried: Whether the current wait is too short to show that the server is unavailable.
+        is_awaiting_reply: Whether a command has been sent since a reply was last read.
+    """
+
+    socket_timeout: float | None
+    socket_connect_timeout: float | None
+    is_hurried = is_awaiting_reply = False
+    _transfer_s = 0.0
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Connections that look up their master have no fixed address, so their pool's lookup identifies it.
+        self._server_id = tuple(map(kwargs.get, ("host", "port", "path", "address")))
+
+    def connect(self) -> None:
+        if socket_of_connection(self) is not None:
+            return
+        base: Any = super()
+        usual_s = self.socket_connect_timeout
+        timeout_s = self._timeout_s(usual_s)
+        self.socket_connect_timeout = None if timeout_s == math.inf else timeout_s
+        try:
+            base.connect()
+        except exceptions.TimeoutError:
+            self._record_timeout()
+            raise
+        finally:
+            self.socket_connect_timeout = usual_s
+
+    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        base: Any = super()
+        if socket_of_connection(self) is None:
+            self.connect()
+        if check_health:
+            # Its PING must not share or reset the time that is allowed for this command.
+            base.check_health()
+        self.is_awaiting_reply = True
+        self._transfer_s = (
+            transfer_time_s(sum(map(len, command))) if isinstance(command, list | tuple) else 0.0
+        )
+        self.call_within_deadline(base.send_packed_command, command, False)
+
+    def read_response(self, *args: Any, **kwargs: Any) -> Any:
+        base: Any = super()
+        try:
+            reply = self.call_within_deadline(base.read_response, *args, **kwargs)
+        except exceptions.ResponseError:
+            self.is_awaiting_reply = False
+            raise
+        finally:
+            self._transfer_s = 0.0
+        self.is_awaiting_reply = False
+        silence.record_reply(self._server_id)
+        return reply
+
+    def request(self, packed: bytes, count: int = 1) -> list[Any]:
+        """Send `count` encoded commands, and return their replies.
+
+        After any error but a `NoScriptError` of the first command, some replies may be outstanding.
+        """
+        self.send_packed_command([packed])
+        try:
+            return [self.read_response() for _ in range(count)]
+        except exceptions.NoScriptError:
+            for _ in range(count - 1):
+                self.read_response()
+            raise
+
+    def call_within_deadline(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a function that waits on this connection's socket."""
+        usual_s, sock = self.socket_timeout, socket_of_connection(self)
+        timeout_s = self._timeout_s(usual_s and usual_s + (size_allowance_s() or self._transfer_s))
+        is_changed = sock is not None and timeout_s != (usual_s or math.inf)
+        if is_changed:
+            sock.settimeout(timeout_s)
+        try:
+            return call(*args, **kwargs)
+        except (exceptions.TimeoutError, TimeoutError):
+            self._record_timeout()
+            raise
+        finally:
+            if is_changed and sock.fileno() >= 0:
+                sock.settimeout(usual_s)
+
+    def _timeout_s(self, usual_s: float | None) -> float:
+        timeout_s = silence.timeout_for_s(self._server_id, usual_s or math.inf)
+        self.is_hurried = timeout_s < min(_SHORTEST_TELLING_WAIT_S, usual_s or math.inf)
+        # A timeout of zero would make the socket non-blocking.
+        return max(timeout_s, 0.001)
+
+    def _record_timeout(self) -> None:
+        if not self.is_hurried:
+            silence.record_timeout(self._server_id)

@@ -1,0 +1,112 @@
+"""A fast path for Celery's `saferepr`, which describes a task's arguments and result in headers, logs and events.
+
+It handles JSON-like values that need no truncation, and leaves all others to Celery.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from celery.utils.nodenames import anon_nodename
+from celery.utils.saferepr import saferepr
+
+from celeriac.fast_paths.source_digests import is_fast_path_enabled
+
+#: The supported Celery versions differ only in how they truncate.
+COPIED = {
+    "celery.utils.saferepr:_saferepr": ("b6e5f78a0c6f", "e7e9131af987"),
+    "celery.utils.saferepr:reprstream": ("598a92e91932", "8ade95a7a6b4"),
+    "celery.utils.saferepr:_format_chars": ("90414dcc8529",),
+}
+
+#: Celery's default for the number of nested containers that are shown.
+DEFAULT_LEVELS = 3
+_SCALARS = frozenset({int, float, bool, type(None)})
+_BRACKETS: dict[type, tuple[str, str]] = {dict: ("{", "}"), list: ("[", "]"), tuple: ("(", ")")}
+
+
+class _NeedsStockSaferepr(Exception):
+    """A value is too long, contains itself, or has a type that the fast path does not support."""
+
+
+def fast_saferepr(value: Any, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
+    """Return the same text as `saferepr(value, max_chars, levels)`."""
+    if max_chars and levels and is_fast_path_enabled("reprs", COPIED):
+        try:
+            text = _repr_within_length_limit(value, max_chars, levels, ())
+            if len(text) < max_chars:
+                return text
+        except _NeedsStockSaferepr:
+            pass
+    described: str = saferepr(value, max_chars, levels)  # type: ignore[arg-type]
+    return described
+
+
+def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: tuple[int, ...]) -> str:
+    """Describe a value, giving up as soon as it clearly needs more than `max_chars` characters."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return str(value)
+    if kind is str and len(value) < max_chars:
+        return "'" + value.replace("'", "\\'") + "'"
+    if kind not in _BRACKETS:
+        raise _NeedsStockSaferepr
+    opening, closing = ("(", ",)") if kind is tuple and len(value) == 1 else _BRACKETS[kind]
+    if levels <= 0:
+        return f"{opening}...{closing}"
+    if id(value) in parents:
+        raise _NeedsStockSaferepr
+    parents += (id(value),)
+    parts = []
+    for item in value:
+        if kind is not dict:
+            part = (
+                str(item)
+                if type(item) in _SCALARS
+                else _repr_within_length_limit(item, max_chars, levels - 1, parents)
+            )
+        elif type(item) is str:
+            part = (
+                f"{_repr_within_length_limit(item, max_chars, 0, ())}: "
+                f"{_repr_within_length_limit(value[item], max_chars, levels - 1, parents)}"
+            )
+        else:
+            raise _NeedsStockSaferepr
+        max_chars -= len(part)
+        if max_chars <= 0:
+            raise _NeedsStockSaferepr
+        parts.append(part)
+    return f"{opening}{', '.join(parts)}{closing}"
+
+
+def wrap_message_factory_with_fast_reprs(
+    create: Callable[..., Any], levels: Callable[[], int | None]
+) -> Callable[..., Any]:
+    """Wrap the bound method `as_task_v2` to supply the argument reprs and the origin, which are slow to compute.
+
+    `levels` returns the number of nested containers to show.
+    """
+    amqp: Any = create.__self__  # type: ignore[attr-defined]
+    origins: dict[int, str] = {}
+
+    def create_message_with_reprs(
+        task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
+    ) -> Any:
+        max_levels = levels()
+        if options.get("argsrepr") is None:
+            options["argsrepr"] = fast_saferepr(args or (), amqp.argsrepr_maxsize, max_levels)
+        if options.get("kwargsrepr") is None:
+            options["kwargsrepr"] = (
+                fast_saferepr(kwargs, amqp.kwargsrepr_maxsize, max_levels) if kwargs else "{}"
+            )
+        if options.get("origin") is None:
+            pid = os.getpid()
+            if pid not in origins:
+                origins.clear()
+                origins[pid] = anon_nodename()
+            options["origin"] = origins[pid]
+        return create(task_id, name, args, kwargs, *rest, **options)
+
+    return create_message_with_reprs

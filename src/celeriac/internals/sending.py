@@ -1,0 +1,159 @@
+"""Wrappers for Celery's private publishing API."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from celery.app import amqp as stock_amqp
+from celery.app import routes as stock
+from celery.app.defaults import DEFAULTS
+from celery.exceptions import QueueNotFound
+from kombu.entity import Queue
+
+from celeriac.fast_paths.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
+from celeriac.internals.celery import MAP_TASKS
+from celeriac.internals.configuration import FastSettingReader
+
+#: True while Celery is publishing a finished task's callbacks, which it retries itself. Celery 5.6 does not have
+#: this retry.
+_IS_PUBLISHING_CALLBACKS: ContextVar[bool] = getattr(
+    stock_amqp, "_callback_publish_retry", ContextVar("celeriac-follows", default=False)
+)
+#: Returns the current value of `_IS_PUBLISHING_CALLBACKS`.
+follows_from_a_task: Callable[[], bool] = _IS_PUBLISHING_CALLBACKS.get
+
+
+#: The setting that holds the plan's router. It is not in `task_routes`, which belongs to the application.
+ROUTER_SETTING = "celeriac_router"
+
+
+def _append_plan_router(amqp: Any) -> None:
+    if (router := amqp.app.conf.get(ROUTER_SETTING)) is not None and router not in amqp._rtable:
+        amqp._rtable = [*amqp._rtable, router]
+
+
+def use_plan_router(amqp: Any) -> None:
+    """Make an app's `amqp` read its routes again when it next needs them, and end them with the plan's router."""
+
+    def flush_routes() -> None:
+        type(amqp).flush_routes(amqp)
+        _append_plan_router(amqp)
+
+    if not isinstance(amqp, AMQP):
+        amqp.flush_routes = flush_routes  # The application has its own class.
+    amqp._rtable = None
+    vars(amqp).pop("router", None)
+
+
+class AMQP(stock_amqp.AMQP):
+    """Celery's `AMQP` class, with public access to its private members."""
+
+    def flush_routes(self) -> None:
+        """Read `task_routes` again. The plan's router comes after them."""
+        super().flush_routes()
+        _append_plan_router(self)
+
+    @property
+    def existing_producer_pool(self) -> Any:
+        """The producer pool, or None if it has not been created. Celery clears it when the app is closed."""
+        return self._producer_pool
+
+    @existing_producer_pool.setter
+    def existing_producer_pool(self, pool: Any) -> None:
+        self._producer_pool = pool
+
+    def stock_task_sender(self) -> Callable[..., Any]:
+        """Return Celery's function for passing a task message to a producer."""
+        return self._create_task_sender()
+
+    @property
+    def event_dispatcher(self) -> Any:
+        """The dispatcher for `task-sent` events."""
+        return self._event_dispatcher
+
+    def fast_message_factory(self, create: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a faster equivalent of `create` if it is Celery's own `as_task_v2`, and otherwise `create`."""
+        if create != self.as_task_v2:
+            return create
+        if "task_repr_maxlevels" not in DEFAULTS:  # added in Celery 5.7
+            return wrap_message_factory_with_fast_reprs(create, lambda: DEFAULT_LEVELS)
+        return wrap_message_factory_with_fast_reprs(
+            create, FastSettingReader(self.app, "task_repr_maxlevels")
+        )
+
+
+def describe_argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    """Return the reason why the arguments do not match the task's signature, or None if they match."""
+    try:
+        check_arguments(task, args, kwargs)
+    except TypeError as error:
+        return str(error)
+    return None
+
+
+def check_arguments(task: Any, args: Any, kwargs: Any) -> None:
+    """Raise TypeError if the arguments do not match the task's signature, as `Task.apply_async` does."""
+    if task.typing:
+        check = getattr(task, "__header__", None)
+        if check is not None:
+            check(*(args or ()), **(kwargs or {}))
+
+
+class Router(stock.Router):
+    """Celery's router, with a fast path for calls that do not specify a queue.
+
+    The fast path requires a single router with a `route_from_policy` method, whose result depends only on those
+    arguments.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._default_queue = FastSettingReader(self.app, "task_default_queue")
+        self._route_from_policy: Callable[[str, Any], dict[str, Any] | None] | None = (
+            getattr(self.routes[0], "route_from_policy", None) if len(self.routes) == 1 else None
+        )
+        self._cached_routes: dict[str, tuple[Any, dict[str, Any]]] = {}
+
+    def route(
+        self, options: dict[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+    ) -> dict[str, Any]:
+        """Return the publishing options for a call, including its queue."""
+        route_from_policy = self._route_from_policy
+        needs_call = options.get("queue") is not None or getattr(task_type, "name", name) in MAP_TASKS
+        if route_from_policy is None or len(self.routes) != 1 or needs_call:
+            routed: dict[str, Any] = super().route(options, name, args, kwargs, task_type)
+            return routed
+        policy = getattr(task_type, "policy", None)
+        cached = self._cached_routes.get(name)
+        if cached is None or cached[0] is not policy:
+            cached = self._cached_routes[name] = policy, route_from_policy(name, task_type) or {}
+        route = dict(cached[1])
+        # As in Celery, a non-empty route without a queue leaves the choice of queue to the sender.
+        queue = route.get("queue") if route else self._default_queue()
+        if queue:
+            route["queue"] = self._find_queue(queue)
+        for option, value in options.items():
+            if value is not None:
+                route[option] = value
+        return route
+
+    def expand_destination(self, route: Any) -> Any:
+        """Replace the name of a route's queue with the queue, or say how to declare it."""
+        name = route.get("queue") if isinstance(route, Mapping) else route
+        try:
+            return super().expand_destination(route)
+        except QueueNotFound as error:
+            declared = ", ".join(sorted(self.queues))
+            raise QueueNotFound(
+                f"{error.args[0]}. Use a declared queue ({declared}), "
+                f"or add [queues.{name}] to the plan and list it in the queues of a pool"
+            ) from None
+
+    def _find_queue(self, queue: str | Queue) -> Any:
+        queues: Any = self.queues
+        # Celery's lookup raises and catches an exception for every name that is not an alias.
+        if type(queue) is str and queue in queues and not queues.aliases:
+            return queues.get(queue)
+        return queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]

@@ -1,0 +1,63 @@
+"""kombu's SQS channel, with public names for its private hooks."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kombu.transport import SQS as stock  # noqa: N811 - a module
+from kombu.transport import virtual
+
+from celeriac.internals.python import cached_property
+from celeriac.internals.transports import Channel as VirtualChannel
+
+
+class Channel(VirtualChannel, stock.Channel):
+    """kombu's channel. Subclasses can override `queue_attributes` and `requeue_message`."""
+
+    #: The QoS of kombu's SQS channel makes blocking calls.
+    QoS: Any = virtual.QoS
+
+    def queue_attributes(self, name: str, attributes: dict[str, str]) -> dict[str, str]:
+        """Return the attributes with which to create a queue."""
+        return attributes
+
+    def _create_queue(self, queue_name: str, attributes: dict[str, str]) -> Any:
+        return super()._create_queue(queue_name, self.queue_attributes(queue_name, attributes))
+
+    def requeue_message(self, message: Any) -> None:
+        """Requeue a message that is still unacknowledged when the channel closes."""
+        super()._restore(message)
+
+    def _restore(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        self.requeue_message(message)
+
+    @cached_property
+    def _queue_cache(self) -> dict[str, str]:
+        # Before 5.7, kombu has one cache for all connections, which mixes up queues in different accounts or regions.
+        urls: dict[str, str] = vars(self.connection).setdefault("_queue_cache", {})
+        return urls
+
+    @property
+    def cached_queue_urls(self) -> dict[str, str]:
+        """kombu's cache of queue URLs, by SQS queue name. Removing an entry forces a new lookup."""
+        return self._queue_cache
+
+    def existing_queue_url(self, queue: str) -> str:
+        """Return the URL of a queue that exists."""
+        return self._resolve_queue_url(queue)
+
+    def subscribe_to_fanout_exchange(self, queue: str) -> None:
+        """Subscribe a queue to the SNS topic of its fanout exchange, if kombu's `supports_fanout` is set."""
+        if self.supports_fanout and hasattr(self, "_subscribe_queue_to_fanout_exchange_if_required"):
+            self._subscribe_queue_to_fanout_exchange_if_required(queue)
+
+    def decode_optional_base64_body(self, body: Any) -> bytes:
+        """Return a message's body without kombu's optional outer base64 encoding."""
+        raw: bytes = body.encode() if isinstance(body, str) else body
+        decoded: bytes = self._optional_b64_decode(raw)
+        try:
+            decoded.decode()
+        except UnicodeDecodeError:
+            # Older versions of kombu also decode text that only happens to be valid base64.
+            return raw
+        return decoded
