@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple
 
 _DURATION_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
@@ -16,6 +17,7 @@ _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s|m|h|d)\Z")
 _CPUS = re.compile(r"([0-9]{1,6}(?:\.[0-9]{1,3})?)(m)?\Z")
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(B|KiB|MiB|GiB|TiB)\Z")
 _CLOCK_TIME = re.compile(r"[0-9]{1,2}:[0-9]{2}")
+_DURATION_IN_WORDS = re.compile(r"([0-9.]+) *(s|sec|second|m|min|minute|h|hr|hour|d|day)(?:(?<=[a-z]{2})s)?")
 _RATE_UNITS_S = {"s": 1, "m": 60, "h": 3600}
 _RATE = re.compile(r"([0-9]{1,13})/(s|m|h)\Z")
 #: Epoch seconds in the year 5138. A larger number is probably in another unit.
@@ -48,36 +50,52 @@ def parse_duration(text: str) -> timedelta:
 
 
 def parse_future_time(text: str) -> float:
-    """Parse a future time and return it as a Unix timestamp.
-
-    The text is a delay ("2h"), the next occurrence of a local time ("18:00"), or a date and time
-    ("2026-11-20T18:00").
+    """Parse a future time as `parse_typed_time` does, in this host's time zone.
 
     Raises:
         ValueError: If the text is invalid or the time has passed.
     """
     now = time.time()
-    try:
-        at = now + parse_duration(text).total_seconds()
-    except ValueError:
-        try:
-            at = _parse_time_of_day(text) or datetime.fromisoformat(text).astimezone().timestamp()
-        except (ValueError, OverflowError, OSError) as error:
-            raise ValueError(
-                f'"{text}" is neither a span like "2h" nor a time like "18:00" or "2026-11-20T18:00"'
-            ) from error
+    at = parse_typed_time(text, None, direction=1)
+    if at is None:
+        raise ValueError(
+            f'"{text}" is neither a span like "2h" nor a time like "18:00" or "2026-11-20T18:00"'
+        )
     if at <= now:
         raise ValueError(f'"{text}" has passed already')
     return at
 
 
-def _parse_time_of_day(text: str) -> float | None:
-    """Return the timestamp of the next occurrence of a local time such as "18:00", or None for other text."""
-    if not _CLOCK_TIME.fullmatch(text):
+def parse_typed_time(text: str, zone: tzinfo | None, *, direction: int) -> float | None:
+    """Convert a time that an operator has typed to epoch seconds. Return None if the text is invalid.
+
+    Args:
+        text: A duration ("2h" or "2 hours"), a time of day ("18:00"), or a date and time ("2026-11-20T18:00").
+        zone: The time zone for values without an offset. None means this host's.
+        direction: 1 if durations and times of day refer to the future, -1 if they refer to the past.
+    """
+    duration = text
+    if words := _DURATION_IN_WORDS.fullmatch(text):
+        duration = words[1] + words[2][0]
+    with suppress(ValueError):
+        return time.time() + direction * parse_duration(duration).total_seconds()
+    try:
+        if _CLOCK_TIME.fullmatch(text):
+            return _nearest_time_of_day(text, zone, direction).timestamp()
+        at = datetime.fromisoformat(text)
+        return (at if at.tzinfo else at.replace(tzinfo=zone)).timestamp()
+    except (ValueError, OverflowError, OSError):
         return None
-    now = datetime.now()
-    at = datetime.combine(now, datetime.strptime(text, "%H:%M").time())
-    return (at if at > now else at + timedelta(days=1)).astimezone().timestamp()
+
+
+def _nearest_time_of_day(text: str, zone: tzinfo | None, direction: int) -> datetime:
+    now = datetime.now(zone)
+    at = datetime.combine(now, datetime.strptime(text, "%H:%M").time(), zone)
+    if (at > now) == (direction > 0):
+        return at
+    if direction > 0 and now - at < timedelta(minutes=1):
+        return now + timedelta(seconds=1)  # The current minute means now, not tomorrow.
+    return at + timedelta(days=direction)
 
 
 def parse_timestamp(text: object) -> float | None:

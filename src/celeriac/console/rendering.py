@@ -27,6 +27,8 @@ STATIC = Path(__file__).parent / "static"
 _TIME_OR_ID = re.compile(
     r"(?P<time>\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) [A-Z0-9+-]{1,8}|\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b"
 )
+_FLAG = re.compile(r"\s--[a-z]")
+_STEP_BOUNDARY = re.compile(r"(?=; |, or )")
 _LINE_MAX_CHARS, _PROSE_MAX_CHARS, _BLOCK_MAX_CHARS = 160, 600, 64 * 1024
 _SPARK_WIDTH, _SPARK_HEIGHT = 110, 22
 _REASON_TITLES = {
@@ -61,6 +63,7 @@ def jinja_environment() -> Environment:
         plural=format_count,
         size=format_size,
         error_line=error_line,
+        without_flags=without_flags,
         error_title=format_failure_title,
         value=format_value,
         labelled=label_masked_values,
@@ -127,7 +130,24 @@ def format_size(size_bytes: int | None) -> str:
 
 def quote_path_segment(value: object) -> Markup:
     """Quote a value for use as one segment of a URL."""
-    return Markup(quote(str(value).encode("utf-8", "surrogatepass"), safe=""))  # noqa: S704 - already quoted
+    name = str(value)
+    if set(name) == {"."}:
+        name += ".."  # Browsers resolve the segments "." and "..", even if they are quoted.
+    return Markup(quote(name.encode("utf-8", "surrogatepass"), safe=""))  # noqa: S704 - already quoted
+
+
+def name_in_path_segment(segment: str) -> str:
+    """Return the name that `quote_path_segment` was given, from a segment that the server has unquoted."""
+    return segment[2:] if set(segment) == {"."} and segment[2:] else segment
+
+
+def without_flags(advice: str | None) -> str:
+    """Remove the steps that need an option of the command line from an error's fix, or from its whole text."""
+    lines = []
+    for line in (advice or "").splitlines():
+        steps = _STEP_BOUNDARY.split(line)
+        lines.append("".join(step for step in steps if not _FLAG.search(step)).removeprefix("; "))
+    return "\n".join(filter(None, lines))
 
 
 def html_row_id(value: object) -> str:

@@ -20,6 +20,7 @@ import msgspec
 from celeriac.console.context import ConsoleContext
 from celeriac.console.deadline import REQUEST_TIMEOUT_S
 from celeriac.console.errors import http_status_for_error
+from celeriac.console.overtaking import run_and_explain
 from celeriac.console.page import ActionResult, ActionRoute, PageRequest
 from celeriac.coordination import ABSENT
 from celeriac.errors import CeleriacError, ConsoleUnavailable
@@ -31,6 +32,8 @@ _MAX_REMEMBERED = 1000
 _POLL_S = 0.05
 #: How long an action waits for the store. An operator needs the console most during an outage.
 _STORE_TIMEOUT_S = 2.0
+#: These fields say what the page showed. They change when the Back button loads it again.
+_SNAPSHOT_FIELDS = ("as_of", "slot")
 _REPEATED = "This form had already been submitted, so nothing was repeated."
 
 
@@ -57,7 +60,8 @@ class FormSubmissions:
         Raises:
             CeleriacError: The action's error, or CONSOLE-073 if the first submission's outcome is unknown.
         """
-        identity = (page_id, request.actor.name, action.path, dict(request.path), dict(request.form))
+        fields = {name: value for name, value in request.form.items() if name not in _SNAPSHOT_FIELDS}
+        identity = (page_id, request.actor.name, action.path, dict(request.path), fields)
         key = f"console:form:{hashlib.sha256(repr(identity).encode()).hexdigest()}"
         own: Future[ActionResult] = Future()
         with self._lock:
@@ -67,7 +71,9 @@ class FormSubmissions:
         if first is not own:
             return _as_repeated(first.result())
         try:
-            own.set_result(self._run_unless_claimed(key, lambda: action.run(self._context, request)))
+            own.set_result(
+                self._run_unless_claimed(key, lambda: run_and_explain(action, self._context, request))
+            )
         except BaseException as error:
             if _is_refusal(error):
                 with self._lock:

@@ -2,11 +2,14 @@
 
 import html
 import re
+import time
 
 import pytest
 
-from applications.console import app_of
-from celeriac.plan import Policy
+from applications.console import app_of, keep, letter
+from celeriac.plan import Console, Policy, Schedule
+
+JSON = {"accept": "application/json"}
 
 
 def submit(client, page, label, **typed):
@@ -39,9 +42,71 @@ def test_form_comes_back_on_the_page_of_an_id_with_special_characters(console):
     assert "is not a duration or a time" in open_form(submit(client, page, "Reschedule", eta="soon"))
 
 
-@pytest.mark.parametrize("origin", [{"_page": "//elsewhere.example"}, {"_page": "/audit"}, {"_form": "gone"}])
-def test_error_gets_its_own_page_if_the_form_is_gone(console, origin):
+@pytest.mark.parametrize(
+    ("origin", "place"),
+    [
+        ({"_page": "//elsewhere.example"}, "<h1>"),
+        ({"_page": "/audit"}, 'id="refusal"'),
+        ({"_form": "gone"}, 'id="refusal"'),
+    ],
+)
+def test_error_is_shown_although_its_form_is_gone(console, origin, place):
     client = console(tasks={"shop.*": Policy(rate="9/s")})
     rejected = submit(client, client.get("/limits").text, "Change", rate="fast", **origin)
     assert rejected.status_code == 400
-    assert re.search("<h1>.*fast", rejected.text)
+    assert re.search(f"{place}.*fast", rejected.text)
+
+
+def test_error_of_a_backfill_stays_in_its_form_and_names_no_flag(console):
+    client = console(
+        schedules={"s": Schedule(task="shop.import_row", args=(1,), cron="0 9 * * *", overlap="skip")}
+    )
+    client.get("/schedules/s")
+    fields = {"from": "2020-01-01", "to": "2020-01-03", "_page": "/schedules/s", "_form": "backfill"}
+    page = client.post("/schedules/s/backfill", data={**fields, "csrf": client.cookies["celeriac_csrf"]}).text
+    assert re.search('id="backfill-error".*Fix: send one occurrence at a time. .*SCHED-014', page)
+    assert 'name="to" value="2020-01-03"' in page
+
+
+def test_mistyped_filter_keeps_the_search_box(console):
+    response = console().get("/tasks", params={"search": "state:ded"})
+    assert response.status_code == 400
+    assert 'name="search" value="state:ded"' in response.text
+
+
+@pytest.mark.parametrize("name", [".", "..", "..."])
+def test_name_of_dots_has_a_page(console, name):
+    client = console()
+    fields = {"name": name, "task": "shop.import_row", "args": [1], "every": "1h"}
+    path = client.post("/schedules", json=fields).json()["at"]
+    assert client.get(path, headers=JSON).json()["schedule"]["name"] == name
+
+
+@pytest.mark.parametrize("text", ["1 minute", "1 min", "2mins", "1 h", "now"])
+def test_time_in_words_or_in_the_current_minute_is_not_tomorrow(console, text):
+    client = console()
+    app_of(client.plan).send_task("shop.other", task_id="a", countdown=86400)
+    eta = time.strftime("%H:%M", time.localtime(time.time() + 30)) if text == "now" else text
+    due_at = client.post("/tasks/a/reschedule", json={"eta": eta}).json()["data"]["due_at"]
+    assert due_at < time.time() + 3601
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "said"),
+    [
+        ("/tasks/task-0001/discard", "/tasks/task-0001/replay", "discarded letter letter-0001"),
+        ("/tasks/task-0001/replay", "/tasks/task-0001/discard", "replayed letter letter-0001"),
+        ("/queues/low/pause", "/queues/low/pause", "paused queue low"),
+        ("/schedules/s/delete", "/schedules/s/pause", "deleted schedule s"),
+    ],
+)
+def test_overtaken_action_says_who_did_what(console, first, second, said):
+    client = console(console=Console(auth="ann:secret-1,bo:secret-2"))
+    keep(client.plan, letter(1), letter(2))
+    client.auth = ("ann", "secret-1")
+    client.post("/schedules", json={"name": "s", "task": "shop.import_row", "args": [1], "every": "1h"})
+    assert client.post(first, json={}).status_code == 200
+    client.post("/tasks/task-0002/replay", json={})
+    client.auth = ("bo", "secret-2")
+    assert f"User ann {said} " in client.post(second, json={}).text
+    assert "Signed in as bo" in client.get("/queues").text

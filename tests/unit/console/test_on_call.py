@@ -213,7 +213,7 @@ def test_invalid_input_shows_the_form_again_with_what_was_typed(console):
     client = console()
     client.get("/send")
     fields = {"task": "shop.import_row", "args": "[1, oops", "csrf": client.cookies["celeriac_csrf"]}
-    response = client.post("/send", data=fields)
+    response = client.post("/send", data={**fields, "_page": "/send", "_form": "form"})
     assert response.status_code == 400
     for text in ("CONSOLE-017", "[1, oops</textarea>", "<option selected>shop.import_row"):
         assert text in response.text

@@ -2,20 +2,49 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ConsoleSection, PageContent, PageRequest, PageRoute
+from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.listing.approvals import MAX_LISTED, Approval, read_approvals
+from celeriac.message.description import TaskDescription
+from celeriac.message.user_data import Masked, Public
+from celeriac.pending import PendingTask
 
 _PAGE_SIZE = 25
+_MAX_OTHERS = 5
+
+
+class WaitingCall(msgspec.Struct, frozen=True, kw_only=True):
+    """A task that is waiting for an event, with its arguments as far as the user may see them."""
+
+    id: Public[str]
+    task: Public[str | None]
+    arguments: Masked[str]
+
+
+class ApprovalView(Approval, frozen=True, kw_only=True):
+    """An approval with what it decides.
+
+    Attributes:
+        arguments: The task's arguments, as far as the user may see them.
+        releases: The number of tasks that are waiting for the same event and key, including this one.
+        others: The first of the other tasks.
+    """
+
+    arguments: Masked[str]
+    releases: int
+    others: tuple[WaitingCall, ...]
 
 
 class Approvals(msgspec.Struct, frozen=True, kw_only=True):
     """One page of approvals. `count` is a lower bound if `is_truncated`. Pass `skip` to get the next page."""
 
-    approvals: tuple[Approval, ...]
+    approvals: tuple[ApprovalView, ...]
     count: int
     is_truncated: bool
     skip: int | None
@@ -25,15 +54,36 @@ def list_approvals(context: ConsoleContext, request: PageRequest) -> PageContent
     """List the waiting approvals, oldest first."""
     privacy, start = context.privacy_rules_for(request.actor), request.int_parameter("skip") or 0
     tasks, end = reads.read_event_waits(context).value_or_raise(), start + _PAGE_SIZE
+    listed = zip(read_approvals(context.plan, tasks[start:end]), tasks[start:end], strict=True)
     page = Approvals(
-        approvals=tuple(
-            privacy.visible(it, it.task) for it in read_approvals(context.plan, tasks[start:end])
-        ),
+        approvals=tuple(view_approval(privacy, approval, task, tasks) for approval, task in listed),
         count=len(tasks),
         is_truncated=len(tasks) == MAX_LISTED,
         skip=end if end < len(tasks) else None,
     )
     return PageContent(page, is_masked=True)
+
+
+def view_approval(
+    privacy: PrivacyRules, approval: Approval, task: PendingTask, waits: Sequence[PendingTask]
+) -> ApprovalView:
+    """Mask a task's approval, and add those of the waiting tasks that its event also releases."""
+    others = [
+        it for it in waits if (it.blocked_by, it.key) == (task.blocked_by, task.key) and it.id != task.id
+    ]
+    return ApprovalView(
+        **msgspec.structs.asdict(privacy.visible(approval, approval.task)),
+        arguments=_format_arguments(privacy, task),
+        releases=len(others) + 1,
+        others=tuple(
+            WaitingCall(id=it.id, task=it.task, arguments=_format_arguments(privacy, it))
+            for it in others[:_MAX_OTHERS]
+        ),
+    )
+
+
+def _format_arguments(privacy: PrivacyRules, task: PendingTask) -> str:
+    return privacy.format_recorded_call(task.task, task.described or TaskDescription())
 
 
 SECTION = ConsoleSection(

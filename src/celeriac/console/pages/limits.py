@@ -163,7 +163,11 @@ def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> Acti
     """Close a circuit breaker, for one key or for all."""
     name = request.path["breaker"]
     key = request.form.get("key") or None
+    context.invalidate_cache()
+    states = {it.state for it in reads.read_breaker_reports(context).value or () if it.name == name}
     note = reset_breaker(context.plan, name, context.app, key)
+    if states == {"closed"}:
+        return ActionResult(f'Circuit breaker "{name}" was already closed.', "/limits", is_outdated=True)
     scope = "" if key is None else " for that key"
     return ActionResult(f'Closed circuit breaker "{name}"{scope}. {note or ""}'.strip(), "/limits")
 
@@ -211,7 +215,9 @@ def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionRe
     """Pause a task or a key."""
     kind, name = request.form.get("kind", "task"), request.form.get("name", "").strip()
     until = request.requested_pause_end()
-    pausing.pause(context.plan, context.app, [f"{kind}:{name}"], until)
+    if not pausing.pause(context.plan, context.app, [f"{kind}:{name}"], until):
+        message = f'The {kind} "{name}" was already paused.'
+        return ActionResult(message, "/limits", {"until": until}, is_outdated=True)
     return ActionResult(f'Paused {kind} "{name}".', "/limits", {"until": until})
 
 

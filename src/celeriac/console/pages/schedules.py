@@ -7,7 +7,6 @@ from collections import Counter
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 from kombu.utils import json as typed_json
@@ -24,6 +23,7 @@ from celeriac.console.page import (
     PageRoute,
 )
 from celeriac.console.pages.task import REVEAL_PARAMETER, authorize_and_audit_reveal, task_page_path
+from celeriac.console.rendering import quote_path_segment
 from celeriac.control.access.arguments import mask_arguments, restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.history import lifecycle_state
@@ -263,7 +263,7 @@ def _masked_arguments(
 
 
 def _page_path(name: str) -> str:
-    return f"/schedules/{quote(name, safe='')}"
+    return f"/schedules/{quote_path_segment(name)}"
 
 
 def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tuple[float, ...]:
@@ -315,7 +315,10 @@ def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResul
     """Pause a schedule."""
     name, until = request.path["schedule"], request.requested_pause_end()
     with open_schedule_service(context.app()) as service:
-        service.pause([name], until)
+        is_changed = service.pause([name], until)
+    if not is_changed:
+        message = f'Schedule "{name}" was already paused.'
+        return ActionResult(message, _page_path(name), {"until": until}, is_outdated=True)
     return ActionResult(f'Paused schedule "{name}".', _page_path(name), {"until": until})
 
 
@@ -323,7 +326,9 @@ def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResu
     """Resume a paused schedule."""
     name = request.path["schedule"]
     with open_schedule_service(context.app()) as service:
-        service.resume([name])
+        is_changed = service.resume([name])
+    if not is_changed:
+        return ActionResult(f'Schedule "{name}" was not paused.', _page_path(name), is_outdated=True)
     return ActionResult(f'Resumed schedule "{name}".', _page_path(name))
 
 
@@ -367,9 +372,7 @@ SECTION = ConsoleSection(
         _FORM,
     ],
     [
-        ActionRoute(
-            "/schedules", "schedule", set_schedule, "Create or replace a stored schedule", _FIELDS, _FORM
-        ),
+        ActionRoute("/schedules", "schedule", set_schedule, "Create or replace a stored schedule", _FIELDS),
         ActionRoute("/schedules/{schedule}/delete", "schedule", delete_schedule, "Delete a stored schedule"),
         ActionRoute(
             "/schedules/{schedule}/run",

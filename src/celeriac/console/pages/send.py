@@ -74,7 +74,6 @@ SECTION = ConsoleSection(
                 "queue": "A queue to use instead of the task's own.",
                 "eta": 'When to run it: a duration such as "2h" or a time such as "18:00".',
             },
-            form=_FORM,
         )
     ],
 )

@@ -156,12 +156,19 @@
     try {
       const response = await fetch(location.href, {
         headers: { Accept: "text/html", "X-Celeriac-Refresh": "1" },
-        redirect: "error",
+        redirect: "manual",
         signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS),
       });
       const text = await response.text();
       // A proxy's error page or a login page is not a console page.
-      if (!text.trimStart().startsWith("<nav")) throw new Error(`HTTP ${response.status}`);
+      const isPage = text.trimStart().startsWith("<nav");
+      if (!isPage && (response.type === "opaqueredirect" || [401, 403].includes(response.status))) {
+        const link = create("a", { href: location.pathname + location.search, className: "link", textContent: "Sign in again" });
+        offline.replaceChildren(`You are signed out. This page shows data from ${clock(updatedAt)}. `, link);
+        offline.hidden = false;
+        return;
+      }
+      if (!isPage) throw new Error(`HTTP ${response.status}`);
       offline.hidden = true;
       if (isInteracting()) return;
       await merge(text);

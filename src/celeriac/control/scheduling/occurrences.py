@@ -164,7 +164,7 @@ class OccurrenceRuns:
         times = count_from(times, 0.0)
         first, last = _parse_time(start, times.zone, time.min), _parse_time(end, times.zone, time.max)
         if first > last:
-            raise _range_error("the range ends before it starts", "swap --from and --to")
+            raise _range_error("the range ends before it starts", "swap its start and its end")
         in_range = takewhile(lambda slot: slot <= min(last, now), occurrences_after(times, first - 0.001))
         if len(slots := list(islice(in_range, _MAX_BACKFILL + 1))) > _MAX_BACKFILL:
             raise _range_error(f"the range has more than {_MAX_BACKFILL:,} occurrences", "split the range")
