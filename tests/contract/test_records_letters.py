@@ -83,8 +83,8 @@ def test_first_holder_cannot_finish_a_replay_that_was_taken_over(records):
     records.claim("a", "first", "default")
     assert records.take_over_replay("a", "second", "first")
     assert not records.take_over_replay("a", "third", "first")
-    assert not records.mark_replayed("a", "first")
-    assert records.mark_replayed("a", "second")
+    assert not records.mark_all_replayed(["a"], "first")
+    assert records.mark_all_replayed(["a"], "second")
     assert records.get("a").state == "replayed"
 
 
@@ -189,7 +189,7 @@ def test_pruning_deletes_only_settled_dead_letters_past_retention(records, now):
     now.now += 100
     records.claim("claimed", "mine", "default")
     records.claim("fresh", "mine", "default")
-    records.mark_replayed("fresh", "mine")
+    records.mark_all_replayed(["fresh"], "mine")
     now.now += 50
     assert records.prune(timedelta(seconds=120)) == 1
     assert set(records.ids(EVERY)) == {"fresh", "waits", "claimed"}

@@ -42,7 +42,7 @@ def test_totals_follow_every_change_and_leave_with_the_letters(
         )
     records.discard_all(["letter-0001", "letter-0002"])
     records.claim_all(["letter-0003", "letter-0004"], "token", "q0")
-    records.mark_replayed("letter-0003", "token")
+    records.mark_all_replayed(["letter-0003"], "token")
     with engine.begin() as connection:
         assert has_totals(connection)
         connection.execute(letters.delete().where(letters.c.id > "letter-0025"))

@@ -15,13 +15,13 @@ from celeriac import records
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.pending_stores.broker import BrokerPendingStore
 from celeriac.app.pending_stores.demand import read_paused_queues
-from celeriac.app.pending_stores.siblings import create_app_without_tasks
 from celeriac.control.fleet.worker_queries import (
     UnreadableReplies,
     find_workers_without_celeriac,
     query_consumed_queues,
     query_worker_states,
 )
+from celeriac.control.stand_in_apps import create_app_without_tasks
 from celeriac.coordination import DocumentReader, open_document_reader
 from celeriac.errors import AppError, BrokerError, BrokerUnavailable, CeleriacError
 from celeriac.internals.python import cached_property

@@ -432,10 +432,6 @@ class DeadLetterStore(RecordsDatabase):
             )
         )
 
-    def mark_replayed(self, letter_id: str, token: str) -> bool:
-        """Mark a dead letter as replayed after publishing it. Return False if the claim `token` was taken over."""
-        return bool(self.mark_all_replayed([letter_id], token))
-
     def mark_all_replayed(self, ids: Sequence[str], token: str) -> set[str]:
         """Mark dead letters as replayed after publishing them. Return the ids that `token` still claimed."""
         changes = {"state": "replayed", "replayed_at": self._clock.wall()}

@@ -7,7 +7,6 @@ from typing import Any
 from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.app.setup.factory import install_celeriac_on_app
 from celeriac.app.setup.settings import broker_transport_options_from_plan
 from celeriac.backends.chords import ChordBackend
 from celeriac.internals.configuration import write_settings
@@ -31,7 +30,8 @@ def create_app_for_other_broker(app: Celery, plan: Plan) -> Celery:
     """
     conf: Any = app.conf
     settings: dict[str, Any] = {"accept_content": conf.accept_content}
-    own_plan = runtime_of(app).plan
+    runtime = runtime_of(app)
+    own_plan = runtime.plan
     from_plan = broker_transport_options_from_plan(own_plan)
     if options := {
         name: value for name, value in conf.broker_transport_options.items() if name not in from_plan
@@ -39,24 +39,9 @@ def create_app_for_other_broker(app: Celery, plan: Plan) -> Celery:
         settings["broker_transport_options"] = options
     if scheme_of(own_plan.broker) == scheme_of(plan.broker):
         settings |= {name: conf[name] for name in _CONNECTION_SETTINGS if conf[name]}
-    return _create_app_pinned_to_broker(plan, settings)
-
-
-def create_app_without_tasks(plan: Plan) -> Celery:
-    """Return an app for the plan's broker without importing the application. It has no tasks."""
-    return _create_app_pinned_to_broker(plan, {})
-
-
-def get_or_create_app_for_plan_broker(plan: Plan, app: Celery | None) -> Celery:
-    """Return `app` if it uses the plan's broker, and otherwise an app that does."""
-    if app is None:
-        return create_app_without_tasks(plan)
-    conf: Any = app.conf
-    return (
-        app
-        if conf.broker_write_url == make_sqlite_url_absolute(plan.broker, plan.folder)
-        else create_app_for_other_broker(app, plan)
-    )
+    assert runtime.install is not None
+    # The plan is not validated again, because it may have URLs of the app's that a plan file could not have.
+    return runtime.install(create_app_pinned_to_broker(plan, settings), plan)
 
 
 def count_unfinished_chords(app: Any) -> int:
@@ -64,10 +49,10 @@ def count_unfinished_chords(app: Any) -> int:
     return len(app.backend.chords.list_open_chords()) if isinstance(app.backend, ChordBackend) else 0
 
 
-def _create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery:
+def create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery:
+    """Return a plain Celery app that uses the plan's broker, whatever the environment says."""
     url = make_sqlite_url_absolute(plan.broker, plan.folder)
     app = Celery(plan.name, set_as_current=False, fixups=[])
     # CELERY_BROKER_URL overrides `broker_url`, but not the read and write URLs.
     write_settings(app.conf, **settings, broker_read_url=url, broker_write_url=url)
-    # The plan is not validated again, because it may have URLs of the app's that a plan file could not have.
-    return install_celeriac_on_app(app, plan)
+    return app

@@ -153,11 +153,6 @@ def read_deployment(folder: Path) -> Deployment:
     return Deployment(_merge_copies(commands), lookalikes)
 
 
-def find_celery_command_lines(folder: Path) -> list[CeleryCommandLine]:
-    """Return the distinct worker and beat commands in a project's files."""
-    return read_deployment(folder).commands
-
-
 def _has_options(command: CeleryCommandLine) -> bool:
     return bool(command.app or command.options or command.unknown or command.global_options)
 

@@ -5,7 +5,6 @@ import pytest
 from celeriac.errors import AdoptError
 from celeriac.onboarding.adopting.discovery import (
     find_app_location,
-    find_celery_command_lines,
     read_deployment,
 )
 
@@ -76,14 +75,14 @@ def test_worker_command_is_found_in_every_kind_of_file(tmp_path, name, text):
 def test_same_worker_in_two_files_is_reported_once(tmp_path):
     for name in ("Procfile", "start.sh"):
         (tmp_path / name).write_text("celery -A shop worker -Q low\n")
-    assert [line.at for line in find_celery_command_lines(tmp_path)] == ["Procfile:1"]
+    assert [line.at for line in read_deployment(tmp_path).commands] == ["Procfile:1"]
 
 
 def test_a_variable_with_a_default_is_kept_and_one_without_is_unknown(tmp_path):
     (tmp_path / "start.sh").write_text(
         'celery -A shop worker -c "$SLOTS" --autoscale=${MAX-8},2 -Q ${QUEUES:-low} --loglevel=info\n'
     )
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert line.options == {"autoscale": "${MAX:-8},2", "queues": "${QUEUES:-low}", "loglevel": "info"}
     assert line.unknown == {"concurrency": "$SLOTS"}
 
@@ -101,20 +100,20 @@ def test_compose_file_provides_the_command_and_the_replicas(tmp_path, command):
     (tmp_path / "compose.yaml").write_text(
         f"services:\n  db:\n    image: postgres\n  work:\n    deploy: {{replicas: 3}}\n    command: {command}\n"
     )
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert (line.options, line.replicas, line.at) == (WORKER, "3", "compose.yaml:6")
 
 
 def test_line_after_a_continued_line_has_the_right_number(tmp_path):
     (tmp_path / "start.sh").write_text("export A=1 \\\n  B=2\ncelery -A shop worker -Q high,low -c 4\n")
-    assert find_celery_command_lines(tmp_path)[0].at == "start.sh:3"
+    assert read_deployment(tmp_path).commands[0].at == "start.sh:3"
 
 
 def test_beat_is_distinguished_from_a_worker_and_comments_are_ignored(tmp_path):
     (tmp_path / "Procfile").write_text(
         "# celery -A shop worker\nbeat: celery -A shop beat -S django --pidfile=\nweb: gunicorn shop\n"
     )
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert (line.kind, line.options) == ("beat", {"scheduler": "django", "pidfile": ""})
 
 
@@ -131,14 +130,14 @@ def test_beat_is_distinguished_from_a_worker_and_comments_are_ignored(tmp_path):
 )
 def test_odd_command_lines_do_not_break_discovery(tmp_path, text):
     (tmp_path / "start.sh").write_text(text)
-    find_celery_command_lines(tmp_path)
+    read_deployment(tmp_path)
 
 
 def test_command_substitutions_and_extra_arguments_are_unknown(tmp_path):
     (tmp_path / "start.sh").write_text(
         'celery -A worker worker -c $(nproc --all) -n "a #1" "${EXTRA[@]}" -Q low\n'
     )
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert (line.app, line.options) == ("worker", {"hostname": "a #1", "queues": "low"})
     assert line.unknown == {"concurrency": "$(nproc --all)", "${EXTRA[@]}": ""}
 
@@ -153,13 +152,13 @@ def test_virtual_environments_are_not_searched(tmp_path, monkeypatch, name):
     for directory in (name, "shop"):
         (tmp_path / directory / "jobs.py").write_text("app = Celery()\n")
 
-    assert find_celery_command_lines(tmp_path) == []
+    assert read_deployment(tmp_path).commands == []
     assert find_app_location(tmp_path, None, []).at == "shop/jobs.py:1"
 
 
 def test_app_installed_as_a_package_is_found_through_its_unit_file(tmp_path):
     (tmp_path / "worker.service").write_text("ExecStart=/opt/bin/celery -A flower.app worker\n")
-    place = find_app_location(tmp_path, None, find_celery_command_lines(tmp_path))
+    place = find_app_location(tmp_path, None, read_deployment(tmp_path).commands)
     assert (place.root, place.path) == (tmp_path, "flower.app")
 
 
@@ -172,7 +171,7 @@ def workers(folder):
             line.options.get("concurrency"),
             line.replicas,
         )
-        for line in find_celery_command_lines(folder)
+        for line in read_deployment(folder).commands
     ]
 
 
@@ -198,7 +197,7 @@ def test_celery_multi_unit_becomes_its_nodes_with_the_variables_of_its_environme
 
 def test_celery_multi_with_unknown_nodes_is_reported(tmp_path):
     (tmp_path / "jobs.service").write_text(UNIT)
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert line.unknown == {"nodes": "$NODES", "$NODE_OPTIONS": ""}
 
 
@@ -230,20 +229,20 @@ def test_supervisord_expressions_are_expanded(tmp_path, monkeypatch):
         ("shop", "mail@%h", "mail,sms", "3", "2"),
         ("shop", None, "slow", None, None),
     ]
-    slow = find_celery_command_lines(tmp_path)[1]
+    slow = read_deployment(tmp_path).commands[1]
     assert (slow.at, slow.unknown) == ("supervisord.conf:10", {"${UNSET}": ""})
 
 
 def test_instance_of_a_template_unit_is_unknown(tmp_path):
     (tmp_path / "work@.service").write_text("ExecStart=/bin/celery -A shop worker -Q %i -n work@%%h\n")
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert (line.options, list(line.unknown)) == ({"hostname": "work@%h"}, ["queues"])
 
 
 def test_missing_app_is_explained_by_the_missing_environment_file(tmp_path):
     (tmp_path / "jobs.service").write_text(UNIT)
     with pytest.raises(AdoptError, match=r"reads /etc/conf\.d/jobs") as refused:
-        find_app_location(tmp_path, None, find_celery_command_lines(tmp_path))
+        find_app_location(tmp_path, None, read_deployment(tmp_path).commands)
     assert (refused.value.code, refused.value.at) == ("ADOPT-001", "jobs.service:4")
 
 

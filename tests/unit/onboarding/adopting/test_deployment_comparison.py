@@ -6,7 +6,7 @@ import pytest
 from celery.app.defaults import SETTING_KEYS
 
 from celeriac.onboarding.adopting.deployment import find_deployment_differences, list_omissions
-from celeriac.onboarding.adopting.discovery import find_celery_command_lines, find_node_references
+from celeriac.onboarding.adopting.discovery import find_node_references, read_deployment
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
 from celeriac.onboarding.adopting.writing import draft_pools_from_worker_commands
 
@@ -67,7 +67,7 @@ def compare(tmp_path):
             is_django=False,
             connected=[],
         )
-        lines = find_celery_command_lines(tmp_path)
+        lines = read_deployment(tmp_path).commands
         assert lines
         pools = draft_pools_from_worker_commands(snapshot, lines)
         references = find_node_references(tmp_path)
@@ -274,7 +274,7 @@ def test_dagsters_launcher_becomes_the_command_that_it_runs(tmp_path):
         "/opt/bin/dagster-celery worker start -A dagster_celery.app -n etl -q slow -i a -i b -- -c 2\n"
         "dagster-celery worker list\n"
     )
-    [line] = find_celery_command_lines(tmp_path)
+    [line] = read_deployment(tmp_path).commands
     assert (line.app, line.launcher) == ("dagster_celery.app", None)
     assert line.options == {
         "prefetch_multiplier": "1",

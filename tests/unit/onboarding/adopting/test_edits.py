@@ -10,7 +10,7 @@ import pytest
 from celeriac.cli.project import _print_next_steps
 from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.onboarding.adopting.deployment import list_read_only_folder
-from celeriac.onboarding.adopting.discovery import find_celery_command_lines
+from celeriac.onboarding.adopting.discovery import read_deployment
 from celeriac.onboarding.adopting.edits import Edit, choose_edit
 from celeriac.onboarding.adopting.questions import ask_about_construction
 
@@ -75,7 +75,7 @@ def test_line_follows_the_innermost_assignment_of_the_app(tmp_path, shop, entry,
 )
 def test_service_with_a_read_only_project_is_told_where_to_write(tmp_path, name, text, is_reported):
     (tmp_path / name).write_text(text)
-    found = list_read_only_folder(tmp_path, find_celery_command_lines(tmp_path))
+    found = list_read_only_folder(tmp_path, read_deployment(tmp_path).commands)
     assert [advice.code for advice in found] == ["ADOPT-162"] * is_reported
 
 

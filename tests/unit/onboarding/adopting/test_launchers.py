@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.errors import AdoptError
-from celeriac.onboarding.adopting.discovery import find_app_location, find_celery_command_lines
+from celeriac.onboarding.adopting.discovery import find_app_location, read_deployment
 from celeriac.onboarding.adopting.launchers import report_unknown_options
 
 pytestmark = pytest.mark.application
@@ -27,14 +27,14 @@ pytestmark = pytest.mark.application
 )
 def test_only_python_programs_that_prepare_the_app_are_launchers(tmp_path, prefix, launcher):
     (tmp_path / "start.sh").write_text(f"{prefix}celery worker -Q mail\n")
-    (line,) = find_celery_command_lines(tmp_path)
+    (line,) = read_deployment(tmp_path).commands
     assert (line.launcher, line.options) == (launcher, {"queues": "mail"})
 
 
 def test_app_that_only_a_launcher_knows_is_refused_with_the_launchers_name(tmp_path):
     (tmp_path / "worker.service").write_text("ExecStart=/opt/bin/django-admin celery worker\n")
     with pytest.raises(AdoptError, match="django-admin sets up the Celery app") as refused:
-        find_app_location(tmp_path, None, find_celery_command_lines(tmp_path))
+        find_app_location(tmp_path, None, read_deployment(tmp_path).commands)
     assert (refused.value.code, refused.value.at) == ("ADOPT-008", "worker.service:1")
 
 
@@ -50,4 +50,4 @@ def test_app_that_only_a_launcher_knows_is_refused_with_the_launchers_name(tmp_p
 )
 def test_options_of_a_launcher_that_celery_lacks_are_differences(tmp_path, command, unknown):
     (tmp_path / "start.sh").write_text(command)
-    assert [found.before for found in report_unknown_options(find_celery_command_lines(tmp_path))] == unknown
+    assert [found.before for found in report_unknown_options(read_deployment(tmp_path).commands)] == unknown
