@@ -115,9 +115,11 @@ class FastTaskSender:
             parent_id = parent_id or parent.request.id
             if app.conf.task_inherit_parent_priority:
                 options.setdefault("priority", parent.request.delivery_info.get("priority"))
+        callbacks, errbacks = links
         message = amqp.create_task_message(
             task_id, name, args, kwargs, None, None, group_id, group_index, None, retries, chord,
-            maybe_list(links[0]), maybe_list(links[1]), reply_to or app.thread_oid, time_limit, soft_time_limit,
+            callbacks and maybe_list(callbacks), errbacks and maybe_list(errbacks),
+            reply_to or app.thread_oid, time_limit, soft_time_limit,
             self._sends_events(), root_id, parent_id, shadow, chain,
             ignore_result=ignore_result, replaced_task_nesting=0, **options,
         )  # fmt: skip

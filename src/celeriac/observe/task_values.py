@@ -7,7 +7,7 @@ import os
 
 from celeriac.plan import Plan
 from celeriac.plan.workers import DEFAULT_LEVEL_VARIABLE
-from celeriac.security.hiding import HIDDEN, hide_error, hide_traceback, is_encrypted_task_running
+from celeriac.security.hiding import HIDDEN, hide_error, hide_traceback, is_encrypted_request
 
 _TASK_LOGGERS = frozenset({"celery.app.trace", "celery.worker.strategy"})
 _POOL_LOGGER = "celery.pool"
@@ -23,13 +23,17 @@ def choose_logged_values(plan: Plan, *, is_adopted: bool) -> None:
     _logs_values = has_own_level or (plan.records is not None and plan.records.arguments == "full")
 
 
-def hide_task_values(record: logging.LogRecord) -> None:
-    """Hide the values in one of Celery's records, and the error of an encrypted task. Other records are unchanged."""
+def hide_task_values(record: logging.LogRecord, request: object) -> None:
+    """Hide the values in one of Celery's records, and the error of an encrypted task. Other records are unchanged.
+
+    Args:
+        request: The request of the task that is running, or None.
+    """
     if record.name == _POOL_LOGGER:
         _hide_dispatched_call(record)
     # Celery passes the same dictionary as the record's `data`.
     elif record.name in _TASK_LOGGERS and isinstance(fields := record.args, dict):
-        is_encrypted = fields.get("args") == HIDDEN or is_encrypted_task_running()
+        is_encrypted = fields.get("args") == HIDDEN or is_encrypted_request(request)
         if is_encrypted:
             _hide_error(record, fields)
         if is_encrypted or not _logs_values:

@@ -73,7 +73,8 @@ def write_script_arguments(outcome: PendingResultWrite) -> tuple[bytes, bytes]:
 @lru_cache(maxsize=256)
 def _encode_metadata(state: str, run: TaskAttempt, keep_s: float | None, is_json: bool) -> bytes:
     """Encode the metadata that `write.lua` needs for a result. Most results in a batch have the same."""
-    state_bytes, line = (item.encode("utf-8", "surrogateescape") for item in (state, run.line or ""))
+    state_bytes = state.encode("utf-8", "surrogateescape")
+    line = (run.line or "").encode("utf-8", "surrogateescape")
     numbers = run.generation or 0, run.retries or 0, run.deliveries or 0
     return b"%d %d %d %d %d %d %b%b" % (
         round((keep_s or 0) * 1000),
