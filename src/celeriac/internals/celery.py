@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from types import FrameType
 from typing import Any
 
-from celery import Celery, _state
+from celery import VERSION, Celery, _state
 from celery import canvas as stock
 from celery.app import base
 from celery.app.annotations import resolve_all
@@ -38,6 +38,8 @@ STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargs
 EncodedBody = tuple[Any, str | None, str | None]
 #: The built-in tasks that call another task for each item. Their keyword argument `task` is its signature.
 MAP_TASKS = ("celery.map", "celery.starmap")
+#: Whether `send_task` applies the options of a task that the app has, as `apply_async` does.
+SEND_TASK_READS_OPTIONS = VERSION >= (5, 7)
 
 
 def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
