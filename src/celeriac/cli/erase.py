@@ -25,8 +25,8 @@ def erase_command(
     """Delete the data of tasks permanently, by their complete ids or by key.
 
     This deletes their dead letters, history, logs, results, checkpoints, streams and large values, and the events
-    with the key. Waiting tasks are cancelled. The exit code is 1 if some data may remain, such as that of a running
-    task.
+    with the key. Waiting tasks are cancelled. The exit code is 1 if an id is unknown, or if some data may remain,
+    such as that of a running task.
     """
     from celeriac.control.erasing import erase
 
@@ -50,6 +50,8 @@ def erase_command(
                 echo(task_id)
         waiting = f", including {len(result.cancelled):,} waiting" if result.cancelled else ""
         echo(f"{'Would erase' if dry_run else 'Erased'} {format_count(len(result.erased), 'task')}{waiting}.")
+        for task_id in result.unknown:
+            echo(f"No store has a task {task_id}.", err=True)
         for sentence in result.unreached:
             echo(sentence, err=True)
-    return 1 if result.unreached else 0
+    return 1 if result.unreached or result.unknown else 0

@@ -11,7 +11,7 @@ from types import ModuleType
 import msgspec
 from msgspec.structs import replace
 
-from celeriac.control.erasing.finding import in_chunks
+from celeriac.control.erasing.targets import in_chunks
 from celeriac.coordination.documents import update_document
 from celeriac.flow.context import FlowContext
 from celeriac.flow.waits.dependencies import child_report_key

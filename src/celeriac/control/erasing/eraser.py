@@ -7,6 +7,7 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 
 import msgspec
+from celery.states import FAILURE, PROPAGATE_STATES, REVOKED
 
 from celeriac.backends.chords import ChordBackend
 from celeriac.control import cancelling
@@ -17,16 +18,16 @@ from celeriac.control.erasing.coordination import (
     erase_key_documents,
     erase_task_documents,
 )
-from celeriac.control.erasing.finding import Targets, find_targets, in_chunks
-from celeriac.control.history import key_headers
+from celeriac.control.erasing.finding import find_targets
+from celeriac.control.erasing.targets import Targets, in_chunks
 from celeriac.coordination import tables_exist
 from celeriac.errors import AppError
-from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
 from celeriac.payloads import payload_store_of
 from celeriac.payloads.results import reading_summaries
 from celeriac.payloads.store import NOTE, Note, is_sole_owner
 from celeriac.records import AuditLog, DeadLetterStore, LetterFilter, RunStore
+from celeriac.schedule.sending import has_result_backend
 from celeriac.steps.journals.administration import find_unfinished
 from celeriac.units import format_count
 
@@ -43,11 +44,13 @@ class ErasureResult(msgspec.Struct, frozen=True, kw_only=True):
         erased: The ids of the tasks whose data is deleted.
         cancelled: Those of them that were waiting, and will not run.
         unreached: One sentence for each task or store that may still have data.
+        unknown: The given ids that no store has, because they are mistyped, have expired or are already erased.
     """
 
     erased: tuple[str, ...]
     cancelled: tuple[str, ...]
     unreached: tuple[str, ...]
+    unknown: tuple[str, ...] = ()
 
 
 def erase(
@@ -69,7 +72,7 @@ def erase(
     about = describe_by_id_or_count(tuple(ids), "task") if ids else "the tasks of one key"
     with audited_action(plan, "erase", about) as entry:
         erasure = _Erasure(plan, app, find_targets(plan, app, ids, key))
-        erasure.run(None if key is None else key_headers(key)[0])
+        erasure.run()
         result = erasure.result()
         entry.outcome = f"erased {format_count(len(result.erased), 'task')}"
         if result.unreached:
@@ -82,103 +85,125 @@ class _Erasure:
         self._plan = plan
         self._app = app
         self._targets = targets
-        self._ids = set(targets.ids)
-        self._unreached = list(targets.gaps)
-        self._leave(targets.held, "is held by a worker")
 
     def result(self) -> ErasureResult:
+        targets = self._targets
+        left = (f"Task {task_id} {reason}" for task_id, reason in sorted(targets.left.items()))
         return ErasureResult(
-            erased=tuple(sorted(self._ids)),
-            cancelled=tuple(sorted(self._ids & self._targets.waiting)),
-            unreached=tuple(dict.fromkeys(self._unreached)),
+            erased=tuple(sorted(targets.erasable() - targets.unknown)),
+            cancelled=tuple(sorted(targets.erasable() & targets.waiting)),
+            unreached=tuple(dict.fromkeys([*targets.gaps, *left])),
+            unknown=tuple(sorted(targets.erasable() & targets.unknown)),
         )
 
-    def run(self, key: str | None) -> None:
+    def run(self) -> None:
+        keys = self._targets.keys
         self._cancel_waiting_tasks()
         self._discard_letters()
+        self._erase_chords()
         if tables_exist(self._plan.coordination, self._plan.folder):
             with closing(FlowContext(self._plan)) as context:
                 self._leave_awaited_children(context)
-                erase_task_documents(context, self._ids)
-                if key is not None:
-                    erase_key_documents(context, key)
+                erase_task_documents(context, self._targets.erasable())
+                if keys:
+                    erase_key_documents(context, keys[0])
                 delete_expired_rows(context)
         self._erase_results()
         self._erase_stored_values()
-        self._erase_records(key)
+        self._erase_records()
 
     def _leave(self, task_ids: Collection[str], reason: str) -> None:
-        for task_id in sorted(self._ids.intersection(task_ids)):
-            self._ids.remove(task_id)
-            self._unreached.append(f"Task {task_id} {reason}. Erase it again once it has ended.")
+        self._targets.leave(task_ids, f"{reason}. Erase it again once it has ended.")
 
     def _cancel_waiting_tasks(self) -> None:
-        for chunk in in_chunks(self._ids & self._targets.waiting):
+        for chunk in in_chunks(self._targets.erasable() & self._targets.waiting):
             outcome = cancelling.cancel(self._plan, self._app, chunk, is_patient=True, follows=False)
             self._leave(outcome.compensating, "is running its on_cancel")
             self._leave(outcome.told, "was revoked, but its message has not been removed yet")
-            self._unreached += outcome.unseen
+            self._targets.gaps += outcome.unseen
 
     def _discard_letters(self) -> None:
         """Discard first, which releases the ordered keys and the tasks that are waiting for a replay."""
         with closing(DeadLetterService(self._plan, lambda: self._app)) as letters:
-            for chunk in in_chunks(self._ids):
+            for chunk in in_chunks(self._targets.erasable()):
                 unresolved = letters.matching(LetterFilter(task_ids=chunk, states=OPEN))
                 letters.discard(letters.waiting_letter_ids_of_tasks(chunk))
                 for letter in map(letters.find, unresolved):
                     if letter.state != "discarded":
                         self._leave([letter.task_id or ""], "is being replayed, or is running its on_cancel")
 
+    def _erase_chords(self) -> None:
+        """Delete the outcomes in the chords that can never complete, and leave the tasks whose outcomes are needed."""
+        backend = self._app.backend
+        if not isinstance(backend, ChordBackend):
+            return
+        targets = self._targets
+        ids = targets.erasable()
+        own = targets.with_later_steps(ids)
+        for group_id in set[str]().union(*(targets.groups[task_id] for task_id in ids)):
+            with reading_summaries():
+                parts = backend.chords.read_finished_header_tasks(group_id)
+            own_parts = [part for part in parts if part.task_id in own]
+            if any(part.failed for part in own_parts) and backend.chords.read_progress(group_id) is None:
+                backend.chords.mark_fired(group_id)
+            elif own_parts:
+                targets.leave(
+                    [task_id for task_id in ids if group_id in targets.groups[task_id]],
+                    f"has its outcome in the chord of group {group_id}. "
+                    "Erase it again once that chord has completed or expired.",
+                )
+
     def _leave_awaited_children(self, context: FlowContext) -> None:
-        for chunk in in_chunks(self._ids & self._targets.parents.keys()):
+        ids = self._targets.erasable()
+        for chunk in in_chunks(ids & self._targets.parents.keys()):
             parents = {task_id: self._targets.parents[task_id] for task_id in chunk}
-            unfinished = find_unfinished(context, list(set(parents.values()) - self._ids))
+            unfinished = find_unfinished(context, list(set(parents.values()) - ids))
             for task_id, parent in parents.items():
                 if parent in unfinished:
                     self._leave([task_id], f"belongs to task {parent}, which may need its result")
 
     def _erase_results(self) -> None:
-        if not get_flow_control(self._app).context.has_result_backend:
+        if not has_result_backend(self._app):
             return
         backend = self._app.backend
-        for task_id in self._ids:
-            # Whoever is waiting for a cancelled task must still learn that it will not run.
-            if task_id not in self._targets.waiting or self._app.conf.result_extended:
+        ids = self._targets.erasable()
+        cancelled = ids & self._targets.waiting
+        failed = {task_id for task_id in ids if backend.get_state(task_id) in PROPAGATE_STATES}
+        # The steps that have not run have a copy of the error, and with `result_extended` their arguments.
+        for task_id in (self._targets.with_later_steps(failed | cancelled) - ids) | cancelled:
+            state = backend.get_state(task_id)
+            if state == FAILURE or (state == REVOKED and self._app.conf.result_extended):
                 backend.forget(task_id)
-        if not isinstance(backend, ChordBackend):
-            return
-        for group_id in sorted(self._targets.groups):
-            with reading_summaries():
-                parts = backend.chords.read_finished_header_tasks(group_id)
-            if any(part.task_id in self._ids for part in parts):
-                self._unreached.append(
-                    f"The chord of group {group_id} keeps the outcomes of its tasks until it finishes or expires."
-                )
+                # A caller that is waiting for the task must still learn that it will not run.
+                backend.mark_as_revoked(task_id, "erased")
+        for task_id in ids - cancelled:
+            backend.forget(task_id)
 
     def _erase_stored_values(self) -> None:
         store = payload_store_of(self._app)
-        if store is None or not self._ids:
+        ids = self._targets.erasable()
+        if store is None or not ids:
             return
         for note_name in [name for name, _ in store.objects.list() if name.endswith(NOTE)]:
             stored = store.objects.get(note_name)
             note = None if stored is None else msgspec.json.decode(stored.data, type=Note)
-            if note is None or note.owner not in self._ids:
+            if note is None or note.owner not in ids:
                 continue
             name = note_name.removesuffix(NOTE)
             if note.kind == "call" and not is_sole_owner(note.owner, name):
-                self._unreached.append(
+                self._targets.gaps.append(
                     f"Other tasks may share the large arguments of task {note.owner}. They are deleted after those."
                 )
                 continue
             store.objects.delete(name)
             store.objects.delete(note_name)
 
-    def _erase_records(self, key: str | None) -> None:
+    def _erase_records(self) -> None:
         place = self._plan.state, self._plan.folder
         with closing(DeadLetterStore(*place)) as letters, closing(RunStore(*place)) as runs:
-            for chunk in in_chunks(self._ids):
+            for chunk in in_chunks(self._targets.erasable()):
                 letters.delete_resolved(chunk)
                 runs.delete(chunk)
-        if key is not None:
+        if self._targets.keys:
             with closing(AuditLog(*place)) as audit:
-                audit.erase_key(key)
+                audit.erase_key(self._targets.keys[0])
