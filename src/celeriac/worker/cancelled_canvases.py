@@ -16,11 +16,12 @@ from celery import Celery
 from celery.worker import state
 from celery.worker.control import Panel
 
-from celeriac.flow.interventions.revocations import has_stored_revocation, is_revoked_since
+from celeriac.flow.interventions.revocations import has_stored_revocation, is_revoked_since, marker_of
 from celeriac.message import TaskMessage, attempt
-from celeriac.message.canvas import enclosing_canvas_ids, upcoming_task_ids
+from celeriac.message.canvas import canvas_ids_of_task, upcoming_task_ids
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
+from celeriac.worker.late_revokes import sparing_newer_calls
 from celeriac.worker.revoking import ask_to_compensate
 
 #: The field of the revoke command that names canvases, and that of the reply, which has their tasks on the worker.
@@ -36,11 +37,6 @@ def uses_markers(app: Celery) -> bool:
     return has_remote_control and not connection_capabilities(connection).withdraws
 
 
-def marker_of(canvas_id: str) -> str:
-    """Return the name under which all tasks of a canvas are revoked."""
-    return f"canvas:{canvas_id}"
-
-
 def build_revoke_arguments(canvas_ids: Sequence[str], markers: Sequence[str]) -> dict[str, Any]:
     """Return the arguments of a revoke command that passes on markers, and asks for the tasks of these canvases."""
     return {"task_id": [], CANVASES: list(canvas_ids), _MARKERS: list(markers)}
@@ -53,33 +49,26 @@ def markers_in(arguments: Mapping[str, Any]) -> list[str]:
 
 def is_in_cancelled_canvas(app: Celery, message: Any) -> bool:
     """Return whether a received message must be revoked. A task in `on_cancel` is asked to compensate instead."""
-    markers = list(map(marker_of, _canvas_ids_of(message)))
-    if not markers:
+    canvas_ids = canvas_ids_of_task(message.headers, message.payload)
+    if not canvas_ids:
         return False
     task = TaskMessage(headers=message.headers)
-    if not _is_marked(app, task, markers):
+    if not _is_marked(app, task, canvas_ids):
         return False
     return not ask_to_compensate(app, [task.id], is_patient=True)
 
 
-def _is_marked(app: Celery, task: TaskMessage, markers: Sequence[str]) -> bool:
+def _is_marked(app: Celery, task: TaskMessage, canvas_ids: set[str]) -> bool:
     flow = flow_of(app)
+    markers = list(map(marker_of, canvas_ids))
     if attempt.is_replay(task.headers):
-        # Cancelling keeps dead letters, so a later replay must run. Only the store knows the time of a marker.
+        # An operator can override a cancellation with a replay. Only the store knows the time of a marker.
         if flow is None or task.sent is None:
             return False
         return any(is_revoked_since(flow.context, marker, task.sent) for marker in markers)
     if any(marker in state.revoked for marker in markers):
         return True
-    return flow is not None and any(has_stored_revocation(flow.context, task, marker) for marker in markers)
-
-
-def _canvas_ids_of(message: Any) -> set[str]:
-    ids = enclosing_canvas_ids(message.payload)
-    group = message.headers.get("group")
-    if isinstance(group, str):
-        ids.add(group)
-    return ids
+    return flow is not None and any(has_stored_revocation(flow.context, task, name) for name in canvas_ids)
 
 
 def _find_held_tasks(canvas_ids: Iterable[str]) -> dict[str, dict[str, list[str]]]:
@@ -87,7 +76,8 @@ def _find_held_tasks(canvas_ids: Iterable[str]) -> dict[str, dict[str, list[str]
     wanted = set(canvas_ids)
     found: dict[str, dict[str, list[str]]] = {}
     for request in list(state.requests.values()):
-        for canvas_id in wanted & {request.id, *_canvas_ids_of(request.message)}:
+        own = canvas_ids_of_task(request.message.headers, request.message.payload)
+        for canvas_id in wanted & {request.id, *own}:
             found.setdefault(canvas_id, {})[request.id] = sorted(upcoming_task_ids(request.message.payload))
     return found
 
@@ -103,4 +93,5 @@ def _revoking_canvases(revoke: Callable[..., object]) -> Callable[..., object]:
     return receive
 
 
-Panel.data["revoke"] = _revoking_canvases(Panel.data["revoke"])
+Panel.data["revoke"] = _revoking_canvases(sparing_newer_calls(Panel.data["revoke"], terminates=False))
+Panel.data["terminate"] = sparing_newer_calls(Panel.data["terminate"], terminates=True)

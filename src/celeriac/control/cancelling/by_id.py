@@ -19,6 +19,9 @@ from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.control.listing.following import follow_ids
 from celeriac.control.listing.membership import UNDECODABLE, UNSEARCHABLE
+from celeriac.errors import CeleriacError
+from celeriac.flow import get_flow_control
+from celeriac.flow.interventions.revocations import marker_of, store_cancellations
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.sending import has_result_backend
@@ -63,6 +66,19 @@ def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
             control.revoke(steps)
 
 
+def hold_back_dead_members(app: Celery, names: Sequence[str]) -> list[str]:
+    """Keep a replay from continuing cancelled workflows, and return a sentence if that has failed.
+
+    Args:
+        names: The markers of their canvases, or the ids of their dead tasks.
+    """
+    try:
+        store_cancellations(get_flow_control(app).context, names)
+    except (CeleriacError, OSError):
+        return ["The cancellation was not stored, so a replay would still run a workflow's dead letters."]
+    return []
+
+
 def _cancel_canvases(
     plan: Plan, app: Celery, pending: PendingTasks, result: CancelResult, *, is_patient: bool
 ) -> CancelResult:
@@ -72,7 +88,10 @@ def _cancel_canvases(
     names = [*result.unknown, *unsuccessful]
     if not pending.broker.admin.is_searchable:
         names += [*result.stopped, *result.told]
-    if not names or not supports_remote_control(app):
+    if not names:
+        return result
+    unstored = hold_back_dead_members(app, list(map(marker_of, names)))
+    if not supports_remote_control(app):
         return result
     members: dict[str, set[str]] = {}
     handled = {*result.ids, *result.ended}
@@ -112,6 +131,8 @@ def _cancel_canvases(
     unseen = result.unseen or tuple(gaps)
     if plan.records is None:
         unseen += tuple(on_workers.warnings)
+    if followed:
+        unseen += tuple(unstored)
     return msgspec.structs.replace(
         result,
         unsent=tuple(prevented),

@@ -12,11 +12,11 @@ from celeriac.control.cancelling.lookups import read_result_state
 from celeriac.control.fleet.worker_queries import REPLY_TIMEOUT_S, open_remote_control
 from celeriac.control.listing.following import CanvasTasks
 from celeriac.errors import CeleriacError
-from celeriac.flow.interventions.revocations import store_revocations
+from celeriac.flow.interventions.revocations import marker_of, store_revocations
 from celeriac.plan import Plan
 from celeriac.runtime import flow_of
 from celeriac.units import format_names
-from celeriac.worker.cancelled_canvases import CANVASES, build_revoke_arguments, marker_of
+from celeriac.worker.cancelled_canvases import CANVASES, build_revoke_arguments
 
 if TYPE_CHECKING:
     from celery import Celery
