@@ -1,7 +1,8 @@
 """The list of what a replay reopens before its message is published, and closes again if it was not sent.
 
 A failure ends a task's stream, fails its caller and its dependents, and releases its unique key. Each of these is
-withdrawn first, so that a task which runs in the meantime finds the replayed one unfinished.
+withdrawn first, so that a task which runs in the meantime finds the replayed one unfinished. So is an errback
+that may still be queued.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import NamedTuple
 
 from celery import states
 
+from celeriac.control.deadletters.running_errbacks import restore_hidden_errbacks, withdraw_hidden_errbacks
 from celeriac.control.deadletters.waits import UnmetWaits, later_step_ids
 from celeriac.deadletters.chord_retention import may_be_in_chord
 from celeriac.errors import CoordinationError
@@ -109,6 +111,14 @@ def _release_unique_key(replay: Replay) -> None:
     replay.flow.unique.release_claim(replay.message, "failed")
 
 
+def _withdraw_errbacks(replay: Replay) -> None:
+    withdraw_hidden_errbacks(replay.flow.context.app, replay.letter)
+
+
+def _restore_errbacks(replay: Replay) -> None:
+    restore_hidden_errbacks(replay.flow.context.app, replay.letter)
+
+
 def _may_have_dependents(replay: Replay) -> bool:
     return replay.message.caller is not None or replay.flow.overrides.plan_uses_task_dependencies()
 
@@ -122,4 +132,5 @@ _PARTS = (
     _Part(_reopen_outcomes, _fail_outcomes),
     _Part(_reopen_predecessors, None, is_repeatable=True),
     _Part(_claim_unique_key, _release_unique_key, is_repeatable=True),
+    _Part(_withdraw_errbacks, _restore_errbacks, is_repeatable=True),
 )
