@@ -247,6 +247,14 @@ class SqlChordStore:
             ).fetchone()
         return ChordProgress(*row) if row else None
 
+    def has_fired(self, group_id: str) -> bool:
+        with self._database.autocommit_executor() as execute:
+            row = execute(
+                f"SELECT 1 FROM {self._chords} WHERE group_id = :id AND state = 'fired'",
+                {"id": escape_id_for_database(group_id)},
+            ).fetchone()
+        return row is not None
+
     def read_stored_body_and_header_ids(self, group_id: str) -> bytes | None:
         with self._database.autocommit_executor() as execute:
             row = execute(

@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, Protocol
 
 #: How long the store remembers that a message's task has ended. A lost acknowledgement leads to a redelivery sooner.
 ENDED_KEPT = timedelta(minutes=2)
-#: The number of starts that `held_by` returns at once.
+#: The number of starts that `held_by` returns by default.
 PAGE_SIZE = 20
 
 
@@ -47,8 +47,8 @@ class StartStore(Protocol):
     def holders(self) -> set[str]:
         """Return the holders of the starts that have not ended."""
 
-    def held_by(self, holder: str) -> list[Start]:
-        """Return up to `PAGE_SIZE` starts of a holder."""
+    def held_by(self, holder: str, limit: int = PAGE_SIZE) -> list[Start]:
+        """Return up to `limit` starts of a holder."""
 
     def take_over(self, start: Start, holder: str) -> bool:
         """Give a start another holder. Return False if it has ended, or if a third holder has it."""

@@ -130,9 +130,9 @@ class RedisStartStore:
     def holders(self) -> set[str]:
         return {holder.decode() for holder in self._run_script(_HOLDERS, self._keys, ())}
 
-    def held_by(self, holder: str) -> list[Start]:
+    def held_by(self, holder: str, limit: int = PAGE_SIZE) -> list[Start]:
         starts = []
-        for key in map(bytes.decode, self._run_script(_KEYS_OF_HOLDER, self._keys, (holder, PAGE_SIZE))):
+        for key in map(bytes.decode, self._run_script(_KEYS_OF_HOLDER, self._keys, (holder, limit))):
             flag, run, current_holder, copy = self._run(_LOAD, key)
             if current_holder.decode() == holder:
                 starts.append(Start(key, holder, run.decode(), flag == b"1", copy))

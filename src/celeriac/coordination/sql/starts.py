@@ -84,8 +84,8 @@ class SqlStartStore:
     def holders(self) -> set[str]:
         return {holder for (holder,) in self._read(_HOLDERS)}
 
-    def held_by(self, holder: str) -> list[Start]:
-        rows = self._read(_HELD_BY, holder=holder, most=PAGE_SIZE)
+    def held_by(self, holder: str, limit: int = PAGE_SIZE) -> list[Start]:
+        rows = self._read(_HELD_BY, holder=holder, most=limit)
         return [Start(key, holder, run, bool(flag), bytes(copy)) for key, run, flag, copy in rows]
 
     def take_over(self, start: Start, holder: str) -> bool:
