@@ -30,6 +30,7 @@ _DONE = {
     "cancel": "cancelled",
     "tell": "reported",
     "skip": "skipped",
+    "unskip": "undid the skips of",
     "pause": "paused",
     "resume": "resumed",
     "reset": "closed",
@@ -97,5 +98,7 @@ def _describe(entry: AuditEntry, target: str) -> str:
     done = _DONE[entry.verb]
     if entry.verb == "schedule" and entry.outcome in ("created", "deleted"):
         done = entry.outcome
+    elif entry.verb == "skip" and entry.about.startswith("schedule "):
+        done = "skipped a run of"
     elapsed = format_elapsed_seconds(time.time() - entry.at)
     return f"User {entry.who} {done} {truncate(sanitize_line(target), _TARGET_MAX_CHARS)} {elapsed} ago."

@@ -41,6 +41,9 @@ _DELIVERY_HEADERS = frozenset(
     }
 )
 _DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-", "x-datadog-")
+#: These say which occurrence of which schedule a call stands for. They contain no data of the application.
+_SCHEDULE_HEADERS = frozenset({wire.SCHEDULE, wire.SLOT, "celery_beat_task"})
+_PUBLIC_HEADERS = wire.SET_BY_APPLICATION | _SCHEDULE_HEADERS
 _json: Any = kombu_json
 
 
@@ -54,9 +57,7 @@ class ExactCall(NamedTuple):
     @property
     def has_private_options(self) -> bool:
         """Whether the options carry application data, which only `arguments = "full"` allows to be stored."""
-        return "key" in self.options or not wire.SET_BY_APPLICATION.issuperset(
-            self.options.get("headers", ())
-        )
+        return "key" in self.options or not _PUBLIC_HEADERS.issuperset(self.options.get("headers", ()))
 
 
 def encode_call(request: Any, allowed: Arguments) -> str | None:
@@ -145,7 +146,7 @@ def _headers_of_call(headers: dict[str, Any]) -> dict[str, Any]:
         name: value
         for name, value in headers.items()
         if name not in _DELIVERY_HEADERS
-        and (name in wire.SET_BY_APPLICATION or not name.startswith(_DELIVERY_HEADER_PREFIXES))
+        and (name in _PUBLIC_HEADERS or not name.startswith(_DELIVERY_HEADER_PREFIXES))
         and (value or name not in ("stamps", "stamped_headers"))
     }
     if isinstance(found.get(NESTED), dict):

@@ -37,6 +37,7 @@ class ScheduleChange(msgspec.Struct, frozen=True):
         definition: The schedule to set.
         until: The end of a pause.
         number: Its position among the schedule's changes, if it is staged.
+        replaces: If given, nothing is set unless this is the `set_at` of the stored schedule, or 0 and there is none.
     """
 
     action: Literal["set", "delete", "pause", "resume"]
@@ -45,6 +46,7 @@ class ScheduleChange(msgspec.Struct, frozen=True):
     definition: Definition | None = None
     until: float | None = None
     number: int = 0
+    replaces: float | None = None
 
 
 class _Order(msgspec.Struct):
@@ -138,6 +140,7 @@ class ScheduleEditor:
     ) -> tuple[ScheduleState | None, Outcome]:
         """Return the entry to write, if any, and the outcome. `entry` is None if there is no such schedule."""
         if change.definition is not None:
+            _require_expected_schedule(change, entry)
             return self._set(change.name, change.definition, entry, now)
         if entry is None or entry.definition is None:
             return None, "not found"
@@ -203,6 +206,24 @@ def resume_entry(entry: ScheduleState, since: float) -> ScheduleState | None:
 def invalid_schedule_error(name: object, problem: str, fix: str) -> ScheduleError:
     """Return the error for a schedule that cannot be stored."""
     return ScheduleError("SCHED-011", f"schedule {name!r:.100} cannot be set: {problem}.", fix=fix)
+
+
+def _require_expected_schedule(change: ScheduleChange, entry: ScheduleState | None) -> None:
+    stored = entry.definition if entry else None
+    if change.replaces is None or change.replaces == (stored.set_at if stored else 0.0):
+        return
+    if stored is None:
+        problem = "has been deleted"
+    elif change.replaces:
+        problem = "has been changed since you opened it"
+    else:
+        problem = "already exists"
+    raise ScheduleError(
+        "SCHED-650",
+        f'schedule "{change.name}" {problem}. Nothing was saved.',
+        fix="look at the schedule, and then save yours anyway or under another name",
+        is_outdated=True,
+    )
 
 
 def _require_occurrence(name: str, first: float | None, now: float) -> None:

@@ -32,6 +32,7 @@ from celeriac.schedule.own import (
 )
 from celeriac.schedule.planned import ConditionalTimes
 from celeriac.schedule.sending import ScheduledTask, SchedulePublisher, has_stored_result, has_task_ended
+from celeriac.schedule.skips import future_skips, remove_skips, restore_skips
 from celeriac.schedule.slots import (
     DeclaredSchedule,
     ScheduleTimes,
@@ -254,7 +255,11 @@ class ScheduleDispatcher:
         declared, ledger_entry = job
         entry = ledger_entry.entry
         occurrence = _timestamp_or_infinity(times.next_occurrence_after(entry.settled))
+        if occurrence in entry.skips:
+            return replace(entry, settled=occurrence)
         if (due_at := occurrence + declared.offset_s) > now:
+            # A skip can be undone until its time.
+            due_at = min([occurrence, *future_skips(entry, now - declared.offset_s)]) + declared.offset_s
             return min(due_at, now + _RECHECK_S) if entry.waiting else due_at
         missed = find_last_missed(self._app, declared, entry, now, self._deadline_s)
         if missed is not None:
@@ -516,6 +521,17 @@ def apply_changes(
     """Return the state that beat continues from, which differs from `entry` if the schedule is new or has changed."""
     if declared.slots is None:
         return entry
+    since = now - declared.offset_s
+    if entry.text in (OFF, declared.slots.text) or not (skips := future_skips(entry, since)):
+        return _apply_times(declared, entry, now, deadline_s)
+    changed = _apply_times(declared, remove_skips(entry, since), now, deadline_s)
+    return restore_skips(changed, skips, with_last_run(declared, changed).slots or declared.slots, since)
+
+
+def _apply_times(
+    declared: DeclaredSchedule, entry: ScheduleState, now: float, deadline_s: float
+) -> ScheduleState:
+    assert declared.slots is not None
     if declared.is_own:
         return reconcile(declared, entry, now, deadline_s)
     if entry.text == declared.slots.text:

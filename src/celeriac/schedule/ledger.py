@@ -63,6 +63,7 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         row: The state of its row in django-celery-beat's tables, as it was last applied.
         definition: The schedule itself, if it was created at run time.
         is_moving: Whether `celeriac move` has stopped this stored schedule, to transfer it to another store.
+        skips: The occurrences that an operator has skipped in advance. See `celeriac.schedule.skips`.
     """
 
     text: str
@@ -88,6 +89,7 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     row: RowState | None = None
     definition: Definition | None = None
     is_moving: bool = False
+    skips: tuple[float, ...] = ()
 
     def recent_with(self, occurrence: float, outcome: str) -> tuple[tuple[float, str], ...]:
         """Return `recent` with another occurrence, and without the oldest if it has ten."""

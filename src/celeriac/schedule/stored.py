@@ -28,6 +28,7 @@ from celeriac.errors import CoordinationError, CoordinationUnavailable, Schedule
 from celeriac.events import emit
 from celeriac.schedule.dispatch import DISPATCH_BATCH_SIZE, MAX_QUEUED_OCCURRENCES
 from celeriac.schedule.ledger import OFF, LedgerEntry, ScheduleLedger, ScheduleState
+from celeriac.schedule.skips import future_skips, remove_skips, restore_skips
 from celeriac.schedule.slots import DeclaredSchedule, occurrences_after
 from celeriac.system.backoff import Backoff
 from celeriac.system.clock import Clock
@@ -310,16 +311,18 @@ def retime_entry(
     is_same = entry.text == new.slots.text
     if is_same and old.offset_s == new.offset_s:
         return entry
+    skips = future_skips(entry, now - old.offset_s)
+    entry = remove_skips(entry, now - old.offset_s)
     is_paused = entry.paused_at is not None and (entry.paused_until is None or now < entry.paused_until)
     pause_end = (entry.paused_until or 0.0) - old.offset_s
     since = max(entry.settled, entry.claimed or 0.0, pause_end, now - old.offset_s - deadline_s)
     upcoming = islice(occurrences_after(None if is_paused else old.slots, since), MAX_QUEUED_OCCURRENCES)
-    waiting = (*entry.waiting, *(occurrence for occurrence in upcoming if occurrence <= now))
-    # A skipped occurrence of other times no longer applies. A beat whose clock is ahead may have passed `now`.
+    waiting = (*entry.waiting, *(at for at in upcoming if at <= now and at not in (*skips, *entry.skips)))
+    # A beat whose clock is ahead may have passed `now`.
     reached = entry.settled if is_same else entry.last_slot or 0.0
-    return replace(
-        entry, text=new.slots.text, waiting=waiting, settled=max(now, reached, entry.claimed or 0.0, *waiting)
-    )
+    settled = max(now, reached, entry.claimed or 0.0, *waiting)
+    retimed = replace(entry, text=new.slots.text, waiting=waiting, settled=settled)
+    return restore_skips(retimed, [skip for skip in skips if skip > now], new.slots, now)
 
 
 class StoredScheduleReader:

@@ -11,6 +11,8 @@ from applications import typical
 from applications.console import app_of, plan_in
 from celeriac.control.actions.rerunning import rerun_task
 from celeriac.control.deadletters.service import DeadLetterService
+from celeriac.control.scheduling.occurrences import read_latest_backfill
+from celeriac.coordination import open_coordination
 from celeriac.errors import ConsoleError
 from celeriac.history.calls import encode_call
 from celeriac.history.conversion import run_from_event
@@ -121,3 +123,12 @@ def test_call_that_the_history_hides_is_not_recorded_and_is_refused(app, args, k
     with pytest.raises(ConsoleError, match="CONSOLE-048"):
         rerun(app, original.id, record)
     assert take_all(app, "low") == []
+
+
+def test_copy_of_a_scheduled_run_keeps_its_occurrence_and_becomes_its_latest_run(app):
+    headers = {"celeriac-schedule": "nightly", "celeriac-slot": 1800000000.0, "celery_beat_task": True}
+    _, copy = run_again(app, [1], headers=headers, worker_allows="redacted", recorder_allows="redacted")
+    assert headers.items() <= copy.message.headers.items()
+    plan = app.celeriac.plan
+    with closing(open_coordination(plan.coordination, plan.folder)) as store:
+        assert read_latest_backfill(store, plan.name, "nightly", 1800000000.0) == copy.id

@@ -607,6 +607,19 @@ def test_occurrences_that_an_operator_has_skipped_are_not_rewound(bench: Bench) 
     assert bench.sent() == [40]
 
 
+def test_a_skip_holds_back_only_one_run_after_the_plan_has_changed(bench: Bench) -> None:
+    leader = bench.leader()
+    leader.process_due(every(30))
+    page = leader.ledger.read("s")
+    assert page is not None
+    slot = every(30).slots.next_occurrence_after(START)
+    leader.ledger.write(page, replace(page.entry, settled=slot, skipped=1, recent=((slot, "skipped"),)))
+    for second in (1, 10, 20, 30, 40):
+        bench.time.to(second)
+        leader.process_due(every(10))
+    assert bench.sent() == [second for second in (10, 20, 30, 40) if START + second != slot]
+
+
 class WhileThereIsWork(BaseSchedule):
     """Has no `remaining_estimate`, and is due however recently it has run."""
 

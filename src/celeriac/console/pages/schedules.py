@@ -191,11 +191,14 @@ def show_schedule(context: ConsoleContext, request: PageRequest) -> PageContent:
 def show_schedule_form(context: ConsoleContext, request: PageRequest) -> PageContent:
     """Show the form for a new schedule, or for the stored schedule that the query names."""
     name, fields = request.query.get("name", ""), {}
+    # Read first, so that an edit between the two reads cannot be overwritten unseen.
+    set_at = _read_set_at(context, name)
     if (schedule := _read_stored_schedule(context, name)) is not None:
         values = {**msgspec.structs.asdict(schedule), "name": name}
         for key, (masked, _) in _masked_arguments(context, request, schedule).items():
             values[key] = json.dumps(masked, ensure_ascii=False)
         fields = {key: _format_field(value) for key, value in values.items()}
+        fields["replaces"] = repr(set_at)
     tasks, queues = tuple(app_task_names(context.app())), tuple(context.plan.queues)
     return PageContent(ScheduleForm(tasks=tasks, queues=queues, fields=fields), {"inputs": _INPUTS})
 
@@ -212,6 +215,8 @@ def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Create or replace a stored schedule. Hidden arguments that were left unchanged keep their values."""
     keys: dict[str, Any] = {key: value.strip() for key, value in request.form.items() if value.strip()}
     name, task = keys.pop("name", ""), keys.pop("task", "")
+    replaces = None if request.bool_parameter("anyway") else _expected_set_at(request)
+    keys = {key: value for key, value in keys.items() if key not in _PRECONDITION}
     previous = _read_stored_schedule(context, name)
     # Another task must not receive values that the user cannot see.
     hidden = _masked_arguments(context, request, previous) if previous and previous.task == task else {}
@@ -229,12 +234,22 @@ def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
             ):  # Validation reports text in the place of another type.
                 keys[field.name] = json.loads(keys[field.name])
     with open_schedule_service(context.app()) as service:
-        is_changed = service.set(name, Schedule(task=task, **keys))
+        is_changed = service.set(name, Schedule(task=task, **keys), replaces=replaces)
         reason = service.why_unsent()
-    said = f'Saved schedule "{name}".' if is_changed else f'Schedule "{name}" is unchanged.'
+    done = "Saved" if previous is None or replaces else "Replaced"
+    said = f'{done} schedule "{name}".' if is_changed else f'Schedule "{name}" is unchanged.'
     if reason:
         said += f" However, {reason}."
     return ActionResult(said, _page_path(name), {"is_changed": is_changed})
+
+
+def _expected_set_at(request: PageRequest) -> float | None:
+    return 0.0 if request.form.get("replaces") == "0" else request.past_time_parameter("replaces")
+
+
+def _read_set_at(context: ConsoleContext, name: str) -> float | None:
+    with open_schedule_service(context.app()) as service:
+        return next((report.set_at for report in service.existing_reports([name])), None)
 
 
 def delete_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -268,7 +283,7 @@ def _page_path(name: str) -> str:
 
 def _upcoming_run_times(report: ScheduleReport, times: tuple[float, ...]) -> tuple[float, ...]:
     first = report.next_slot
-    return () if first is None else (first, *(at for at in times if at > first))
+    return () if first is None else (first, *(at for at in times if at > first and at not in report.skips))
 
 
 def _read_recent_run_outcomes(context: ConsoleContext, report: ScheduleReport) -> Outcomes:
@@ -307,8 +322,19 @@ def skip_next_run(context: ConsoleContext, request: PageRequest) -> ActionResult
     """Skip a schedule's next run."""
     name = request.path["schedule"]
     with open_schedule_service(context.app()) as service:
-        skipped_at = service.skip_next_run(name)
+        skipped_at = service.skip_next_run(name, request.past_time_parameter("slot"))
     return ActionResult(f'Skipped the next run of "{name}".', _page_path(name), {"skipped": skipped_at})
+
+
+def undo_skips(context: ConsoleContext, request: PageRequest) -> ActionResult:
+    """Let the skipped future runs of a schedule be sent after all."""
+    name = request.path["schedule"]
+    with open_schedule_service(context.app()) as service:
+        restored = service.undo_skips(name)
+    message = f'No future run of "{name}" was skipped.'
+    if restored:
+        message = f'Restored {format_count(len(restored), "skipped run")} of "{name}".'
+    return ActionResult(message, _page_path(name), {"restored": restored}, is_outdated=not restored)
 
 
 def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -343,8 +369,13 @@ _FORM = PageRoute(
     query={"name": "The schedule to edit."},
     permission="schedule",
 )
+_PRECONDITION = {
+    "replaces": "If given, nothing is saved unless this is the stored schedule's `set_at`, or 0 and there is none.",
+    "anyway": "If true, ignore `replaces`.",
+}
 _FIELDS = {
     **_DESCRIPTIONS,
+    **_PRECONDITION,
     "name": "The schedule's name.",
     "args": "Positional arguments, as a JSON list.",
     "kwargs": "Keyword arguments, as a JSON object.",
@@ -393,7 +424,14 @@ SECTION = ConsoleSection(
                 "force": "If true, ignore the schedule's `overlap`.",
             },
         ),
-        ActionRoute("/schedules/{schedule}/skip", "skip", skip_next_run, "Skip a schedule's next run"),
+        ActionRoute(
+            "/schedules/{schedule}/skip",
+            "skip",
+            skip_next_run,
+            "Skip a schedule's next run",
+            {"slot": "If given, nothing happens unless this is still the schedule's `next_slot`."},
+        ),
+        ActionRoute("/schedules/{schedule}/unskip", "skip", undo_skips, "Undo the skips of future runs"),
         ActionRoute(
             "/schedules/{schedule}/pause", "pause", pause_schedule, "Pause a schedule", PAUSE_UNTIL_FIELD
         ),

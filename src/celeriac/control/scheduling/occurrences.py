@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.history import History, lifecycle_state
 from celeriac.coordination import ABSENT, Coordination
+from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import ScheduleError
 from celeriac.message.task import epoch_seconds
 from celeriac.message.user_data import Public
@@ -75,6 +76,12 @@ def read_latest_backfill(store: Coordination, project: str, name: str, slot: flo
     """Return the task id of an occurrence's latest backfill, if it has had one."""
     backfill = store.load_document(backfill_key(project, ScheduleLedger(store, project).task_id(name, slot)))
     return backfill.value.decode() if backfill else None
+
+
+def record_latest_backfill(store: Coordination, project: str, name: str, slot: float, task_id: str) -> None:
+    """Record a task that has been sent for an occurrence by other means as its latest backfill."""
+    key = backfill_key(project, ScheduleLedger(store, project).task_id(name, slot))
+    overwrite_document(store, key, task_id.encode(), _BACKFILL_TTL)
 
 
 class DeadRun(NamedTuple):
