@@ -53,8 +53,7 @@ def activity_charts(
         rows = context.activity.series(period, **filters)
         if not rows:
             return {}
-        # The counts of the current interval are still growing, and would look like a drop.
-        starts = period.interval_start_times(time.time())[:-1]
+        starts = period.interval_start_times(time.time())
         first = min(rows[0].at - period.interval_s, starts[-_MIN_INTERVALS])
         everything = context.activity.series(period) if filters else rows
         marks = find_deploys((row.at, row.queue, row.release) for row in everything if row.release)

@@ -19,6 +19,7 @@ from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state
 
 from celeriac.events import emit
+from celeriac.observe.death_log import HEARTBEATS_FOLDER, DeathLog
 from celeriac.observe.vitals import Vitals, VitalsMonitor, decode_vitals
 from celeriac.plan import Plan
 from celeriac.system import private_files
@@ -137,6 +138,7 @@ class WorkerHeartbeat:
     def create_file_on_worker_init(self, sender: Any, **_: Any) -> None:
         """Create the heartbeat file."""
         self._worker, self._pid = sender, os.getpid()
+        DeathLog(self._folder.parent).add_predecessor(sender.hostname)
         try:
             self._file = _create_heartbeat_file(self._folder, sender.hostname)
         except OSError as error:
@@ -280,7 +282,7 @@ def remove_stale_heartbeat_files(folder: Path) -> None:
 
 def heartbeats_folder(plan: Plan) -> Path:
     """Return the folder of the heartbeat files of all workers on this host."""
-    return plan.state_folder.absolute() / "workers"
+    return plan.state_folder.absolute() / HEARTBEATS_FOLDER
 
 
 class WorkerHealth(msgspec.Struct, frozen=True, kw_only=True):

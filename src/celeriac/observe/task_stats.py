@@ -28,7 +28,8 @@ class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         count: The number of attempts that ended.
-        failure_rate: The fraction of attempts that failed, including those that were retried.
+        crashed: The attempts that were killed, and whose message was delivered again.
+        failure_rate: The fraction of attempts that failed, were retried or crashed.
         cpu_s: The mean CPU time per attempt.
         peak_memory_bytes: The most memory that a process needed for an attempt, without what earlier tasks left in it.
     """
@@ -38,6 +39,7 @@ class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
     succeeded: int
     failed: int
     retried: int
+    crashed: int
     failure_rate: float
     run_s: Percentiles
     wait_s: Percentiles
@@ -56,7 +58,8 @@ def compute_task_statistics(rows: Iterable[StatsRow]) -> list[TaskStats]:
             count=totals.attempts,
             succeeded=totals.succeeded,
             failed=totals.failed,
-            retried=totals.retried,
+            retried=totals.retried - totals.crashed,
+            crashed=totals.crashed,
             failure_rate=(totals.failed + totals.retried) / totals.attempts,
             run_s=_histogram_percentiles(totals.run),
             wait_s=_histogram_percentiles(totals.wait),

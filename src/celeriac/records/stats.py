@@ -31,7 +31,15 @@ from sqlalchemy import (
 
 from celeriac.connections.sql import insert_function_for_dialect
 from celeriac.records.database import RecordsDatabase
-from celeriac.records.run import EventDetail, Run, RunEvent, RunOutcome, RunRecord, compute_run_outcome
+from celeriac.records.run import (
+    EventDetail,
+    Run,
+    RunEvent,
+    RunOutcome,
+    RunRecord,
+    compute_run_outcome,
+    ended_attempts,
+)
 from celeriac.records.schema import runs
 from celeriac.records.tally import AttemptMeasurements, AttemptTotals
 
@@ -286,6 +294,23 @@ def _newly_finished_attempts(
                     detail.release,
                 ),
             )
+    if crashes := _find_crashes(record.run):
+        # Either of two events can report a crash, so it is recognized by the start of its attempt.
+        known = _find_crashes(stored) if stored else {}
+        for started_at in crashes.keys() - known.keys():
+            yield crashes[started_at], AttemptMeasurements("crashed")
+
+
+def _find_crashes(run: Run) -> dict[float, float]:
+    """Return the end of each attempt that was killed and delivered again, by its start."""
+    if not any(event.detail and (event.detail.crashes or event.detail.cause) for event in run.history):
+        return {}
+    crashes = {}
+    for start, end in ended_attempts(run.history):
+        cause = (end.detail and end.detail.cause) or ""
+        if end.state == "received" or (end.state == "returned" and cause.startswith(("crash", "time-limit"))):
+            crashes[start.at] = end.at
+    return crashes
 
 
 def new_events(run: Run, stored: Run | None) -> Iterable[tuple[int, RunEvent]]:

@@ -13,9 +13,10 @@ _SMALLEST_S = 0.0001
 
 
 class AttemptMeasurements(NamedTuple):
-    """One finished attempt. `state` is "succeeded", "failed" or "retrying". None means that a value was not measured.
+    """One finished attempt. None means that a value was not measured.
 
     Attributes:
+        state: "succeeded", "failed", "retrying", or "crashed" if it was killed and its message was delivered again.
         cpu_wait_s: How long the attempt was runnable while other processes had the CPUs, or other threads had
             the GIL.
         retained_bytes: How much larger its process was afterwards.
@@ -71,6 +72,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
     """The totals of a set of attempts.
 
     Attributes:
+        retried: The attempts that were followed by another. That includes those that have `crashed`.
         run: Their run times.
         wait: How long they waited between becoming due and starting.
         measured: The number of attempts whose CPU time is known.
@@ -87,6 +89,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
     succeeded: int = 0
     failed: int = 0
     retried: int = 0
+    crashed: int = 0
     run: Histogram = msgspec.field(default_factory=Histogram)
     wait: Histogram = msgspec.field(default_factory=Histogram)
     measured: int = 0
@@ -113,7 +116,8 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         """Add one attempt."""
         self.succeeded += attempt.state == "succeeded"
         self.failed += attempt.state == "failed"
-        self.retried += attempt.state == "retrying"
+        self.retried += attempt.state in ("retrying", "crashed")
+        self.crashed += attempt.state == "crashed"
         if attempt.run_s is not None:
             self.run.add(attempt.run_s)
         if attempt.wait_s is not None:
@@ -138,6 +142,7 @@ class AttemptTotals(msgspec.Struct, omit_defaults=True):
         self.succeeded += other.succeeded
         self.failed += other.failed
         self.retried += other.retried
+        self.crashed += other.crashed
         self.run.merge(other.run)
         self.wait.merge(other.wait)
         self.measured += other.measured

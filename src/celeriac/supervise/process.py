@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 import signal
+import socket
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -15,6 +16,7 @@ from pathlib import Path
 from celeriac.control.fleet.processes import ProcessState
 from celeriac.errors import CANNOT_START
 from celeriac.events import emit
+from celeriac.observe.death_log import DeathLog, LoggedDeath
 from celeriac.plan import Process
 from celeriac.supervise.child import ChildProcess
 from celeriac.supervise.output import PrefixedOutput
@@ -69,6 +71,7 @@ class SupervisedProcess:
         environ: The base environment.
         output: Receives the process's output.
         changed: Called whenever `state` changes.
+        deaths: Receives each unplanned end of a worker.
         hold: Whether to wait for a reload, instead of retrying, if the process exits before it is ready.
 
     Attributes:
@@ -84,6 +87,7 @@ class SupervisedProcess:
         environ: Mapping[str, str],
         output: PrefixedOutput,
         changed: Callable[[], None],
+        deaths: DeathLog,
         hold: bool = False,
     ) -> None:
         self.process = process
@@ -95,6 +99,7 @@ class SupervisedProcess:
         self._environ = {**environ, **process.env}
         self._output = output
         self._on_state_change = changed
+        self._deaths = deaths
         self._hold = hold
         self._child: ChildProcess | None = None
         self._recent_lines: deque[str] = deque(maxlen=_LAST_LINES)
@@ -258,8 +263,7 @@ class SupervisedProcess:
         self.ready.clear()
         if not self._stopping.is_set():
             if child.exit_code != 0:  # A worker that was drained exits with 0.
-                self._died_at = time.time()
-                self._death = describe_exit_code(child.exit_code)
+                self._note_death(describe_exit_code(child.exit_code))
             emit(
                 "supervise",
                 "process.ended",
@@ -269,6 +273,13 @@ class SupervisedProcess:
             )
         self._on_state_change()
         return child.ready.is_set(), child.run_duration
+
+    def _note_death(self, cause: str) -> None:
+        now = self._died_at = time.time()
+        self._death = cause
+        if self.process.kind == "worker":
+            worker = f"{self.process.name}@{socket.gethostname()}"
+            self._deaths.add(LoggedDeath(worker=worker, after=now, at=now, cause=cause))
 
     async def _wait_before_restart(self, delay: timedelta, *, held: bool) -> None:
         if held:

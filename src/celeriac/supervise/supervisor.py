@@ -17,6 +17,7 @@ from pathlib import Path
 from celeriac.control.fleet.processes import SupervisorState
 from celeriac.errors import CeleriacError, SuperviseError, redacted
 from celeriac.events import emit
+from celeriac.observe.death_log import DeathLog
 from celeriac.plan import Process
 from celeriac.plan.rules.platforms import kill_timeout_s
 from celeriac.supervise.autoscale import AutoscaledPool, AutoscaledPoolGroup
@@ -206,6 +207,7 @@ class Supervisor:
             environ=self._environ,
             output=self._output,
             changed=self._write_state_file,
+            deaths=DeathLog(self._instance.folder),
             hold=self._reload is not None,
         )
 

@@ -287,9 +287,9 @@ def test_workflows_are_filtered_by_task_and_state(console):
         assert [line["root_id"] for line in get(client, f"/workflows?{query}")["workflows"]] == roots
 
 
-def test_charts_end_before_the_current_minute(console):
-    client = console(records=FULL)
+def test_charts_include_the_current_minute(console):
+    client, before = console(records=FULL), time.time()
     html = client.get("/metrics").text
     chart = json.loads(html.split("data-chart='")[1].split("'")[0])
-    assert chart["at"][-1] + chart["interval"] <= time.time()
+    assert before - chart["interval"] < chart["at"][-1] <= time.time()
     assert len(chart["lines"][0][2]) == len(chart["at"])

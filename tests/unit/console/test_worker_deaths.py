@@ -2,11 +2,13 @@
 
 import time
 
+import msgspec
 import pytest
 
 from applications.console import record
-from celeriac.control.fleet.processes import ProcessState, SupervisorState
-from celeriac.observe.heartbeat import heartbeats_folder
+from celeriac.console.pages.metrics import Series, chart_definitions
+from celeriac.observe.death_log import DeathLog, LoggedDeath
+from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder
 from celeriac.plan import Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
 from celeriac_probe import heartbeats
@@ -40,7 +42,7 @@ def redelivered(task_id, started_at):
 
 def leave_heartbeat(plan, age_s):
     folder = heartbeats_folder(plan)
-    folder.mkdir(parents=True)
+    folder.mkdir(parents=True, exist_ok=True)
     beat_at = time.monotonic() - age_s
     content = heartbeats.encode_heartbeat(1, heartbeats.RUNNING, 2, 1, beat_at - 5, beat_at, 0.0)
     (folder / heartbeats.file_name(WORKER)).write_bytes(content)
@@ -80,21 +82,51 @@ def test_an_idle_worker_is_found_by_its_heartbeat_file(console):
     assert deaths(client) == [(WORKER, "it ended without a shutdown, as after a kill or a crash", [])]
 
 
-def test_the_supervisor_gives_the_cause_of_a_death_that_all_records_show(client, monkeypatch):
-    now = time.time()
-    process = ProcessState(
-        name="web-1",
-        kind="worker",
-        pool="web",
-        state="waiting",
-        pid=None,
-        restarts=0,
-        since=None,
-        died_at=now - 40,
-        death="killed by SIGKILL",
-    )
-    state = SupervisorState(pid=1, since=now - 99, broker="", processes=(process,))
-    monkeypatch.setattr("celeriac.console.pages.workers.read_supervisor_state", lambda _: state)
-    leave_heartbeat(client.plan, age_s=time.time() - process.died_at + 0.5)
+def test_each_kill_is_one_death_although_several_records_show_it(client):
+    now, log = time.time(), DeathLog(client.plan.state_folder)
+    for age_s in (4000, 200, 100, 40):
+        log.add(LoggedDeath(worker=WORKER, after=now - age_s, at=now - age_s, cause="killed by SIGKILL"))
+    leave_heartbeat(client.plan, age_s=time.time() - now + 40.5)
+    log.add_predecessor(WORKER)
     record(client.plan, redelivered("a", now - 60))
-    assert deaths(client) == [(WORKER, "killed by SIGKILL", ["a"])]
+    assert deaths(client) == [(WORKER, "killed by SIGKILL", calls) for calls in (["a"], [], [])]
+
+
+def test_a_death_outlasts_the_heartbeat_file_that_shows_it(client):
+    for age_s in (50, 20):
+        leave_heartbeat(client.plan, age_s)
+        DeathLog(client.plan.state_folder).add_predecessor(WORKER)
+    (heartbeats_folder(client.plan) / heartbeats.file_name(WORKER)).unlink()
+    assert len(deaths(client)) == 2
+
+
+def test_killed_attempts_are_counted_once_and_charted_at_once(client):
+    at = time.time() - 1
+    start = RunEvent(at, "running", WORKER)
+    requeued = RunEvent(at + 0.1, "returned", WORKER, detail=EventDetail(cause="crash:signal 9 (SIGKILL)"))
+    received = RunEvent(at + 0.2, "received", "web-2@other", detail=EventDetail(crashes=1))
+    for event in (start, received, requeued):
+        record(client.plan, run_of("a", event))
+    record(client.plan, redelivered("b", at - 30), run_of("c", start, RunEvent(at + 0.1, "failed", WORKER)))
+
+    for period in ("hour", "day", "week"):
+        page = client.get(f"/metrics?period={period}", headers={"accept": "application/json"}).json()
+        (task,) = page["tasks"]
+        assert (task["count"], task["crashed"], task["retried"], task["failed"]) == (3, 2, 0, 1)
+        chart = chart_definitions(msgspec.convert(page["series"], Series), {})[1]
+        assert {name: sum(values) for name, _, values in chart["lines"]} == {
+            "failed": 1,
+            "retried": 0,
+            "crashed": 2,
+        }
+
+
+def test_a_draining_worker_shows_its_running_task(client, monkeypatch):
+    health = WorkerHealth(name=WORKER, phase="stopping", slots=1, busy=1, beat_age_s=1, trouble="")
+    monkeypatch.setattr(
+        "celeriac.console.pages.workers._read_local_worker_health", lambda _: {WORKER: health}
+    )
+    monkeypatch.setattr("celeriac.console.pages.workers.query_worker_details", lambda *_: None)
+    record(client.plan, run_of("long", RunEvent(time.time() - 9, "running", WORKER)))
+    for path in ("/workers", f"/workers/{WORKER}"):
+        assert 'href="/tasks/long"' in client.get(path).text

@@ -6,7 +6,6 @@ import time
 from collections import defaultdict
 
 import msgspec
-from msgspec.structs import asdict, replace
 
 from celeriac.console.charts import Chart, Marks, activity_charts, find_deploys, split_chart
 from celeriac.console.context import ConsoleContext, ReadResult
@@ -31,7 +30,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     """One value per interval. None means that nothing was measured.
 
     Attributes:
-        at: The start of each interval, in epoch seconds.
+        at: The start of each interval, in epoch seconds. The last one is still in progress.
         depth: The highest number of ready tasks. For a task, this counts all tasks in the queues that it ran on.
         deploys: The intervals in which another release began to run tasks, each with its name.
     """
@@ -41,6 +40,7 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
     succeeded: tuple[int, ...]
     failed: tuple[int, ...]
     retried: tuple[int, ...]
+    crashed: tuple[int, ...]
     depth: tuple[int | None, ...]
     wait_p50_s: tuple[float | None, ...]
     wait_p95_s: tuple[float | None, ...]
@@ -141,7 +141,8 @@ def _read_series(
             at=starts,
             succeeded=tuple(tally.succeeded for tally in tallies),
             failed=tuple(tally.failed for tally in tallies),
-            retried=tuple(tally.retried for tally in tallies),
+            retried=tuple(tally.retried - tally.crashed for tally in tallies),
+            crashed=tuple(tally.crashed for tally in tallies),
             depth=tuple(map(depths.get, starts)),
             wait_p50_s=tuple(tally.wait.percentile(50) for tally in tallies),
             wait_p95_s=tuple(tally.wait.percentile(95) for tally in tallies),
@@ -181,16 +182,12 @@ def _read_split_charts(
 
 
 def chart_definitions(values: Series, filters: dict[str, str]) -> list[Chart]:
-    """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval.
-
-    The charts omit the current interval, whose counts are still growing and would look like a drop.
-    """
-    columns = asdict(values).items()
-    values = replace(
-        values, **{name: it[:-1] for name, it in columns if name not in ("interval_s", "deploys")}
-    )
+    """Describe the charts for charts.js. A click opens the tasks that match `filters` in the clicked interval."""
     unit = {60: "minute", 3600: "hour"}.get(values.interval_s, f"{values.interval_s // 60} minutes")
     common = {"at": values.at, "interval": values.interval_s, "unit": "", "marks": values.deploys}
+    failures = [("failed", "bad", values.failed), ("retried", "late", values.retried)]
+    if any(values.crashed):
+        failures.append(("crashed", "link", values.crashed))
     return [
         {
             **common,
@@ -201,7 +198,7 @@ def chart_definitions(values: Series, filters: dict[str, str]) -> list[Chart]:
         {
             **common,
             "title": f"Failures per {unit}",
-            "lines": [("failed", "bad", values.failed), ("retried", "late", values.retried)],
+            "lines": failures,
             "filters": {**filters, "errors": "true"},
         },
         {

@@ -63,6 +63,7 @@
     const format = chart.unit === "s" ? duration : (value) => value.toLocaleString("en");
     // The legend shows the latest interval unless the pointer is on another.
     const shown = (self, index, hovered) => self.data?.[index]?.at(hovered ?? -1);
+    const describeInterval = (self, at) => moment(new Date(at * 1000)) + (at === self.data?.[0]?.at(-1) ? ", so far" : "");
     const plot = new uPlot({
       width: host.clientWidth,
       height: HEIGHT,
@@ -74,14 +75,14 @@
         { ...axis, size: 56, values: (_, ticks) => ticks.map(chart.unit === "s" ? duration : compact.format) },
       ],
       series: [
-        { label: "at", value: (self, at, index, hovered) => moment(new Date(shown(self, index, hovered) * 1000)) },
+        { label: "at", value: (self, at, index, hovered) => describeInterval(self, shown(self, index, hovered)) },
         ...chart.lines.map(([label, token]) => ({
           label,
           value: (self, value, index, hovered) => (shown(self, index, hovered) == null ? "–" : format(shown(self, index, hovered))),
           stroke: colour(host, token),
           width: 1.5,
-          // A value without neighbours has no line.
-          points: { show: true, size: 4, filter: (self, index) => self.data[index].flatMap((value, at, values) => (value != null && values[at - 1] == null && values[at + 1] == null ? [at] : [])) },
+          // A value without neighbours has no line. The last one is marked, because its interval is in progress.
+          points: { show: true, size: 4, filter: (self, index) => self.data[index].flatMap((value, at, values) => (value != null && (at === values.length - 1 || (values[at - 1] == null && values[at + 1] == null)) ? [at] : [])) },
         })),
       ],
     }, columns(chart), shadow.appendChild(document.createElement("div")));

@@ -10,6 +10,7 @@ import msgspec
 
 from celeriac.control.actions.steps import SUSPENSION_CAUSES
 from celeriac.control.history import History
+from celeriac.observe.death_log import LoggedDeath
 from celeriac.records import FINAL, RunEvent, RunFilter, RunRecord, without_blocked_starts
 
 RepeatKind = Literal[
@@ -34,6 +35,11 @@ _ADVICE: dict[RepeatKind, str] = {
     "lease": "check whether the worker was killed, was suspended or lost its network",
     "shutdown": "set the pool's grace above the task's run time",
 }
+#: The advice for a process that a signal has ended.
+_SIGNAL_ADVICE = {
+    "SIGKILL": "look for an out-of-memory kill in the kernel's log, or for what else sends SIGKILL",
+    **dict.fromkeys(("SIGSEGV", "SIGBUS", "SIGABRT"), "look for a crash of native code in the worker's log"),
+}
 
 
 class Repeat(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,12 +59,21 @@ class Repeat(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def advice(self) -> str:
         """What to do about an unplanned repeat."""
-        specific = f"{_ADVICE[self.kind]}, and " if self.kind in _ADVICE else ""
-        return f"{specific}make sure that the task is safe to run twice"
+        specific = advise_on_death(self.cause) or _ADVICE.get(self.kind)
+        general = "make sure that the task is safe to run twice"
+        return f"{specific}, and {general}" if specific else general
 
 
-def explain_repeats(record: RunRecord) -> list[Repeat]:
-    """Return every recorded start of a task except the first, oldest first."""
+def advise_on_death(cause: str) -> str | None:
+    """Return what to look for if the cause of a death names a signal."""
+    return next((advice for name, advice in _SIGNAL_ADVICE.items() if name in cause), None)
+
+
+def explain_repeats(record: RunRecord, deaths: Sequence[LoggedDeath] = ()) -> list[Repeat]:
+    """Return every recorded start of a task except the first, oldest first.
+
+    `deaths` are those of this host's workers. The history alone cannot tell a killed worker from a frozen one.
+    """
     events = without_blocked_starts(record.run.history)
     starts = [index for index, event in enumerate(events) if event.state == "running"]
     repeats = []
@@ -71,8 +86,15 @@ def explain_repeats(record: RunRecord) -> list[Repeat]:
             late = takewhile(lambda event: event.state != "running", events[current + 1 :])
             suspension = next((event for event in late if _ends_run(event, events[previous])), None)
             kind, cause = (suspension and describe_interruption(suspension)) or (kind, cause)
+        if kind in ("lease", "unknown") and (death := _find_death(deaths, events[previous], events[current])):
+            kind, cause = "crash", f"its worker {death.worker} died ({death.cause})"
         repeats.append(Repeat(at=events[current].at, number=number, kind=kind, cause=cause))
     return repeats
+
+
+def _find_death(deaths: Sequence[LoggedDeath], start: RunEvent, restart: RunEvent) -> LoggedDeath | None:
+    own = (death for death in deaths if death.worker == start.worker)
+    return next((death for death in own if start.at <= death.at and death.after <= restart.at), None)
 
 
 def describe_interruption(event: RunEvent) -> tuple[RepeatKind, str] | None:
@@ -91,7 +113,7 @@ def describe_interruption(event: RunEvent) -> tuple[RepeatKind, str] | None:
 
 
 def find_unplanned_repeats(
-    history: History, since: float, limit: int = 200
+    history: History, since: float, deaths: Sequence[LoggedDeath] = (), limit: int = 200
 ) -> list[tuple[RunRecord, Repeat]]:
     """Return the tasks that started again after an interruption since this time, each with its latest such start.
 
@@ -102,9 +124,7 @@ def find_unplanned_repeats(
     """
     found = []
     for record in history.search(RunFilter(was_interrupted=True, seen_after=since), limit).runs:
-        repeats = [
-            repeat for repeat in explain_repeats(record) if repeat.kind in UNPLANNED and repeat.at >= since
-        ]
+        repeats = [it for it in explain_repeats(record, deaths) if it.kind in UNPLANNED and it.at >= since]
         if repeats:
             found.append((record, repeats[-1]))
     return found

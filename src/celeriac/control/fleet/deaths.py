@@ -1,25 +1,25 @@
 """The recent deaths of workers and of their pool processes.
 
-Three records show them. The task history has those that interrupted a task, on any host. On this host, `celeriac up`
-knows how each of its processes last ended, and a worker that ends without a shutdown leaves its heartbeat file.
+The task history has those that interrupted a task, on any host. The `DeathLog` has every worker of this host.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from celeriac.control.explaining.repeats import describe_interruption
-from celeriac.control.fleet.processes import ProcessState
 from celeriac.control.history import History
 from celeriac.message.user_data import Public
-from celeriac.observe.heartbeat import BEAT_EVERY_S
-from celeriac.records import RunEvent, RunFilter, RunRecord, without_blocked_starts
-from celeriac_probe.heartbeats import Heartbeat
+from celeriac.observe.death_log import KEEP_S, DeathLog
+from celeriac.plan import Plan
+from celeriac.records import RunEvent, RunFilter, RunRecord
+from celeriac.records.run import ended_attempts
 
-RECENT_S = 3600.0
 _MAX_RUNS = 200
 _LOST_LEASE = "it was killed, froze or lost its connection, and the broker delivered its tasks again"
 
@@ -56,32 +56,29 @@ def read_recorded_deaths(history: History, now: float) -> list[Death]:
     """
     if not history.is_recording_enabled:
         return []
-    records = history.search(RunFilter(was_interrupted=True, seen_after=now - RECENT_S), _MAX_RUNS).runs
+    records = history.search(RunFilter(was_interrupted=True, seen_after=now - KEEP_S), _MAX_RUNS).runs
     return [death for record in records for death in _deaths_during(record)]
 
 
-def find_local_deaths(
-    processes: Iterable[ProcessState], heartbeats: Sequence[Heartbeat], now: float
-) -> list[Death]:
-    """Return the last death of each worker on this host. Those whose exit status is known come first."""
-    beats = {beat.name.partition("@")[0]: beat for beat in sorted(heartbeats, key=lambda beat: beat.alive)}
-    deaths = []
-    for process in processes:
-        if process.kind == "worker" and process.died_at and process.death:
-            name = beats[process.name].name if process.name in beats else process.name
-            deaths.append(Death(worker=name, after=process.died_at, at=process.died_at, cause=process.death))
-    for beat in heartbeats:
-        # The time of a heartbeat from before a reboot is unknown, and may seem to be now.
-        if not beat.alive and beat.beat_age_s:
-            last_at = now - beat.beat_age_s
-            cause = "it ended without a shutdown, as after a kill or a crash"
-            at = min(last_at + 2 * BEAT_EVERY_S, now)
-            deaths.append(Death(worker=beat.name, after=last_at, at=at, cause=cause))
-    return deaths
+def read_local_deaths(plan: Plan) -> list[Death]:
+    """Return the recent deaths of this host's workers, oldest first."""
+    return [Death(**asdict(death)) for death in DeathLog(plan.state_folder).read()]
+
+
+def find_usual_cause(plan: Plan, records: Iterable[RunRecord]) -> str:
+    """Return the most common cause of the recent deaths that have interrupted these runs, or ""."""
+    recorded = (death for record in records for death in _deaths_during(record))
+    deaths = merge_deaths([*read_local_deaths(plan), *recorded], time.time())
+    causes = Counter(_describe_for_task(death) for death in deaths if death.calls)
+    return max(causes, key=causes.__getitem__, default="")
+
+
+def _describe_for_task(death: Death) -> str:
+    return death.cause if death.is_pool_process else f"worker {death.worker}: {death.cause}"
 
 
 def merge_deaths(deaths: Iterable[Death], now: float) -> list[Death]:
-    """Return each recent death once, newest first. Of several reports of one death, the first gives its cause."""
+    """Return each recent death once, newest first. This host's deaths must come first, and give the cause."""
     merged: list[Death] = []
     for death in deaths:
         for index, known in enumerate(merged):
@@ -91,39 +88,27 @@ def merge_deaths(deaths: Iterable[Death], now: float) -> list[Death]:
                 break
         else:
             merged.append(death)
-    return sorted((death for death in merged if death.at > now - RECENT_S), key=lambda death: -death.at)
+    return sorted((death for death in merged if death.at > now - KEEP_S), key=lambda death: -death.at)
 
 
 def _is_same(one: Death, other: Death) -> bool:
     if one.is_pool_process or other.is_pool_process:
+        return False
+    if not other.calls:  # This host's log has each death once.
         return False
     return one.worker == other.worker and one.after <= other.at and other.after <= one.at
 
 
 def _deaths_during(record: RunRecord) -> Iterator[Death]:
     calls = (InterruptedCall(record.run.task_id, record.run.description.task),)
-    start = None
-    crashes = 0
-    for event in without_blocked_starts(record.run.history):
-        if event.state == "running":
-            start = event
-        elif event.state == "received" and not event.is_draining_marker:
-            earlier_crashes = crashes
-            crashes = event.detail.crashes if event.detail else 0
-            if start and start.worker and crashes > earlier_crashes:
-                yield Death(worker=start.worker, after=start.at, at=event.at, cause=_LOST_LEASE, calls=calls)
-            start = None
-        elif event.state not in ("sent", "received"):
-            if start and event.worker and (cause := _describe_crash(record, event)):
-                yield Death(
-                    worker=event.worker,
-                    after=event.at,
-                    at=event.at,
-                    cause=cause,
-                    is_pool_process=True,
-                    calls=calls,
-                )
-            start = None
+    for start, end in ended_attempts(record.run.history):
+        if end.state == "received":
+            if start.worker:
+                yield Death(worker=start.worker, after=start.at, at=end.at, cause=_LOST_LEASE, calls=calls)
+        elif end.worker and (cause := _describe_crash(record, end)):
+            yield Death(
+                worker=end.worker, after=end.at, at=end.at, cause=cause, is_pool_process=True, calls=calls
+            )
 
 
 def _describe_crash(record: RunRecord, end: RunEvent) -> str | None:
