@@ -84,6 +84,7 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
         phrase: The title without the task's name, such as "is 3 times slower".
         now: The present value of the signal.
         error: The class of the most common exception.
+        crash_cause: How the processes of its crashed attempts have most often ended.
         cpus: How many CPUs the slow calls use on average.
         waiting: The state of the calls that were sent but have not run.
         preceded_by, preceding_call: Always empty. They remain for the clients of the API.
@@ -93,6 +94,7 @@ class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
     now: float | None = None
     release: Public[str | None] = None
     error: Public[str] = ""
+    crash_cause: Public[str] = ""
     cpus: float = 0.0
     former_queues: Public[str] = ""
     sender: Public[str | None] = None

@@ -9,6 +9,7 @@ from typing import Self
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.doctor.detection.recovery import FAILING
 from celeriac.doctor.explaining.error_kinds import CRASH, classify_error
 from celeriac.doctor.finding import INCONCLUSIVE, Finding, Level
 from celeriac.message.user_data import Error, Public, Quoting
@@ -197,7 +198,9 @@ def join_findings(plan: Plan, findings: Sequence[Finding], mutes: Mapping[str, M
     places: dict[object, int] = {}
     for root in sorted(roots, key=lambda it: (findings[it].level != "trouble", findings[it].at)):
         if place := place_of(findings[root]):
-            leaders[root] = places.setdefault(place, root)
+            first = places.setdefault(place, root)
+            if findings[first].task == findings[root].task or not _needs_own_incident(findings[root]):
+                leaders[root] = first
     members: dict[int, list[Finding]] = {}
     for position, finding in enumerate(findings):
         root = position
@@ -225,6 +228,11 @@ def _is_waiting(finding: Finding) -> bool:
 def place_of(finding: Finding) -> object:
     """Return the release or the workers in which a change is concentrated, if any."""
     return (finding.change.release or finding.workers or None) if finding.signal and finding.task else None
+
+
+def _needs_own_incident(finding: Finding) -> bool:
+    """Return whether a task is failing, and not only on some workers. It then has its own error, pause and replay."""
+    return finding.signal in FAILING and place_of(finding) != finding.workers
 
 
 def _error_of(finding: Finding) -> str:
@@ -324,6 +332,8 @@ def _shares_task_or_workers(plan: Plan, cause: Finding, symptom: Finding) -> boo
             )
         if symptom.kind not in _SHARED_SYMPTOMS and not _is_plain_backlog(symptom):
             return False
+    if symptom.rule == "letters-waiting":  # They belong to several tasks, or to another one.
+        return False
     return cause.at == symptom.at or _takes_its_workers(plan, cause, symptom)
 
 
@@ -354,6 +364,11 @@ def _have_one_cause(one: Finding, other: Finding) -> bool:
     if not one.signal:
         share_pools = bool(one.pools) and one.pools == other.pools
         return share_pools and one.rule in ("queue-unread", "queue-late", "process-fails")
+    return not _needs_own_incident(one) and change_together(one, other)
+
+
+def change_together(one: Finding, other: Finding) -> bool:
+    """Return whether two changes of one signal probably have one cause."""
     if place_of(one) or place_of(other):
         return place_of(one) == place_of(other)
     kind = classify_error(_error_of(one))
@@ -369,7 +384,7 @@ def _begin_together(one: Finding, other: Finding) -> bool:
     return abs((one.since or 0) - (other.since or 0)) <= _SAME_ONSET_S
 
 
-def _speak_for_peers(finding: Finding, tasks: int) -> Finding:
+def speak_for_peers(finding: Finding, tasks: int) -> Finding:
     """Reword the finding of one task for all the tasks that have changed with it."""
     shared = "look for a service or a setting that these tasks share; "
     return replace(
@@ -435,7 +450,7 @@ def _build_incident(cause: Finding, related: list[Finding], mutes: Mapping[str, 
                 each.affected,
             ),
         )
-        cause = _speak_for_peers(largest, len(peers))
+        cause = speak_for_peers(largest, len(peers))
         related = [each for each in findings if each is not largest]
 
     title = cause.title or cause.at

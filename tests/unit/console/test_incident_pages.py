@@ -1,5 +1,6 @@
 """Incidents from recorded runs, their charts and mutes, the search box and formatted arguments."""
 
+import re
 import time
 from contextlib import closing
 
@@ -113,6 +114,7 @@ def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     assert client.post(f"{path}/mute", json={"reason": "vendor", "until": "1h"}).is_success
     assert eventually(lambda: changes(client, "muted"))[0]["mute"]["reason"] == "vendor"
     assert "Unmute" in client.get("/").text
+    assert re.search(r"found \d+ problems?, (of )?which (1 )?is muted", client.get("/doctor").text)
     assert run_rules(client.plan, None, rules=select_rules(["task-changed"]), within_s=60).is_healthy
 
     assert client.post(f"{path}/unmute", json={}).is_success

@@ -19,12 +19,14 @@ from celeriac.control.acting import ROLES, Actor
 from celeriac.control.explaining.progress import LiveTaskInfo
 from celeriac.doctor.detection.affected_calls import find_trait, parse_call
 from celeriac.doctor.detection.detector import detect_changes
+from celeriac.doctor.explaining.cards import card_of
 from celeriac.doctor.explaining.code_locations import locate
 from celeriac.doctor.readings.snapshot import SystemSnapshot
 from celeriac.doctor.readings.workers import WorkerReadings
 from celeriac.errors import BrokerError
 from celeriac.flow.interventions.overrides import Pause
 from celeriac.history.conversion import redacted_arguments
+from celeriac.observe.death_log import DeathLog, LoggedDeath
 from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
 from celeriac.pending import PendingTask
@@ -517,3 +519,94 @@ def test_new_failures_within_the_threshold_are_advice(system):
     shop = shop_with(system, lambda n, bad: {"error": "OSError()" if bad and n % 3 == 0 else None})
     shop.plan = replace(shop.plan, alerts=Alerts(failures=50))
     assert [each.level for each in shop.found("task-changed")] == ["advice"]
+
+
+def outage(task, began_s, ended_s=0, error="OSError('the gateway is down')"):
+    """Return a call for each second of the last five minutes. They fail between these two ages."""
+    now, runs = time.time(), []
+    for age_s in range(300, max(ended_s, 15), -1):
+        made = run(f"{task}-{age_s}", now - age_s, error=error if age_s <= began_s else None)
+        runs.append(replace(made, description=replace(made.description, task=task)))
+    return runs
+
+
+def replayed(failed):
+    at = time.time() - 2
+    events = (
+        RunEvent(at, "running", "web-1@host", 1, 1),
+        RunEvent(at + 0.1, "succeeded", "web-1@host", 1, 1),
+    )
+    return [replace(each, history=events) for each in failed if each.mishap]
+
+
+def titles(shop):
+    incidents = shop.examine("task-changed", "letters-waiting").incidents
+    return {each.title: each.level for each in incidents}
+
+
+@pytest.mark.parametrize("proof", ["replays", "new calls"])
+def test_task_has_recovered_at_the_next_check(system, proof):
+    shop, calls = system(records=Records()), outage("bill", 100)
+    record(shop.plan, *calls)
+    (incident,) = shop.examine("task-changed").incidents
+    assert (incident.title, card_of(incident).error) == ("bill is failing", "OSError('the gateway is down')")
+
+    new_calls = [run(number, time.time() - 1) for number in range(5)]
+    record(shop.plan, *(replayed(calls) if proof == "replays" else new_calls))
+    (incident,) = shop.examine("task-changed").incidents
+    assert (incident.title, incident.level, incident.cause.remedies) == ("bill has recovered", "advice", ())
+
+    record(shop.plan, run("again", time.time() - 0.5, error="OSError()"))
+    assert titles(shop) == {"bill is failing": "trouble"}
+
+
+def test_task_whose_calls_fail_in_bursts_has_not_recovered_between_them(system):
+    shop = shop_with(system, lambda n, bad: {"error": "OSError()" if bad and 0 < n % 40 < 20 else None})
+    record(shop.plan, *(run(f"new-{number}", time.time() - 0.5) for number in range(5)))
+    assert titles(shop) == {"bill is failing": "trouble"}
+
+
+def test_each_failing_task_has_its_own_card_and_pause(system):
+    shop, calls = system(records=Records()), outage("bill", 100)
+    record(shop.plan, *calls, *outage("mail", 70))
+    incidents = shop.examine("task-changed").incidents
+    assert {it.title: [remedy.target for remedy in it.cause.remedies] for it in incidents} == {
+        "bill is failing": ["task:bill"],
+        "mail is failing": ["task:mail"],
+    }
+    record(shop.plan, *replayed(calls))
+    assert titles(shop) == {"mail is failing": "trouble", "bill has recovered": "advice"}
+
+
+@pytest.mark.parametrize(("tasks", "cards"), [(["bill"], 1), (["mail"], 2), (["bill", "bill", "mail"], 2)])
+def test_card_of_a_failing_task_has_no_dead_letters_of_another(system, tasks, cards):
+    shop = system(records=Records())
+    record(shop.plan, *outage("bill", 100))
+    keep(shop.plan, *(letter(number, task=task, queue="default") for number, task in enumerate(tasks)))
+    assert len(titles(shop)) == cards
+
+
+@pytest.mark.parametrize("is_whole_worker", [False, True])
+def test_cards_of_a_killed_process_name_the_signal(system, is_whole_worker):
+    shop, now = system(records=Records()), time.time()
+    record(shop.plan, *outage("bill", 0, ended_s=100))
+    for at in range(int(now) - 100, int(now), 5):
+        events = [
+            RunEvent(at, "running", "web-1@host", 1),
+            RunEvent(at + 2, "received", "web-1@host", 1, detail=EventDetail(crashes=1)),
+            RunEvent(at + 3, "running", "web-1@host", 1),
+        ]
+        if is_whole_worker:
+            death = LoggedDeath(worker="web-1@host", after=at + 1, at=at + 1, cause="killed by SIGKILL")
+            DeathLog(shop.plan.state_folder).add(death)
+        else:
+            detail = EventDetail(cause="crash:signal 9 (SIGKILL)")
+            events.insert(1, RunEvent(at + 1, "returned", "web-1@host", 1, detail=detail))
+        record(shop.plan, replace(run(at, at), history=tuple(events)))
+
+    (crashes,) = (it for it in shop.examine("task-changed").incidents if it.cause.signal == "crashes")
+    assert "SIGKILL" in card_of(crashes).error
+    assert "segmentation" not in crashes.cause.fix
+    (repeats,) = shop.found("task-repeated")
+    assert "SIGKILL" in repeats.impact
+    assert "whether" not in repeats.fix

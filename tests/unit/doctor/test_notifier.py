@@ -107,6 +107,16 @@ def test_flapping_incident_opens_twice_and_ends_after_half_an_hour_of_quiet():
     assert checks.run(60) == [("queue-unread", False)] * 2
 
 
+def test_tasks_that_fail_together_are_announced_once():
+    checks, other = Checks(), replace(FAILING, task="bill", key="other")
+    assert checks.run(3, FAILING, other) == [("failures", True)]
+    assert [each.title for each in checks.tracker.records.values()] == ["task-changed, like 1 other task"]
+    assert checks.run(3, other, FAILING, replace(FAILING, task="ship", key="later", since=900)) == [
+        ("failures", True),
+        ("failures", True),
+    ]
+
+
 def test_incident_does_not_end_while_its_rule_cannot_run():
     checks = Checks()
     checks.run(2, UNREAD)

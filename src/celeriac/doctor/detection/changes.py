@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac.control.fleet.deaths import find_usual_cause
 from celeriac.doctor.detection.affected_calls import (
     MIN_CALLS,
     Call,
@@ -23,12 +24,13 @@ from celeriac.doctor.detection.affected_calls import (
     parse_call,
 )
 from celeriac.doctor.detection.detector import Change, detect_changes, find_failing_tasks
+from celeriac.doctor.detection.recovery import FAILING, Recovery, find_recovery, is_failure
 from celeriac.doctor.explaining.error_kinds import classify_error, most_common_error
 from celeriac.doctor.explaining.unfinished_calls import BLOCKED, Fate, find_fate
 from celeriac.doctor.finding import RuleDisabled
 from celeriac.doctor.readings.backlogs import Blocker
 from celeriac.plan import Plan
-from celeriac.records import RunEvent, RunFilter, RunRecord
+from celeriac.records import RunFilter, RunRecord
 from celeriac.records.activity import FINE, ActivityRow, ActivityStore
 from celeriac.records.database import has_current_schema
 from celeriac.records.runs import RunStore
@@ -71,6 +73,8 @@ class ExplainedChange(NamedTuple):
         is_total: Whether every other task has stopped too.
         schedule: The schedule that sends the task.
         has_daily_lull: Whether the task has also paused at some time of the last day.
+        crash_cause: How the processes of its crashed attempts have most often ended.
+        recovery: The successes that show that its failures or crashes are over.
     """
 
     change: Change
@@ -91,6 +95,8 @@ class ExplainedChange(NamedTuple):
     is_total: bool = False
     schedule: str = ""
     has_daily_lull: bool = False
+    crash_cause: str = ""
+    recovery: Recovery | None = None
 
 
 def read_activity(plan: Plan, now: float) -> list[ActivityRow]:
@@ -117,12 +123,32 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
     if not changes:
         return []
     with closing(RunStore(plan.state, plan.folder)) as runs:
+        changes, recovered = _set_recovered_apart(runs, changes, rows)
         for change in sorted(changes, key=lambda each: each.is_lead):
             explained = _with_lulls(plan, _with_activity(change, rows, now))
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
-                explained = _with_runs(runs, explained)
+                explained = _with_runs(plan, runs, explained)
             found.append(explained)
-    return found
+    return [*found, *recovered]
+
+
+def _set_recovered_apart(
+    runs: RunStore, changes: Sequence[Change], rows: Sequence[ActivityRow]
+) -> tuple[list[Change], list[ExplainedChange]]:
+    """Return the changes that continue, and one for each task that has stopped failing and crashing."""
+    current = []
+    recovered: dict[str, ExplainedChange] = {}
+    for change in changes:
+        if change.signal in FAILING and (recovery := find_recovery(runs, change, rows)):
+            recovered[change.task] = ExplainedChange(change, recovery=recovery)
+        elif not change.is_over:
+            current.append(change)
+    for change in current:
+        if change.signal in FAILING:
+            recovered.pop(change.task, None)
+    # The run times of such a task are still those of its failed attempts.
+    current = [it for it in current if it.task not in recovered or it.signal not in ("slower", "faster")]
+    return current, list(recovered.values())
 
 
 def _with_failing_tasks(
@@ -130,7 +156,9 @@ def _with_failing_tasks(
 ) -> list[Change]:
     """Add the tasks that exceed `[alerts].failures`, unless a change already says as much."""
     for failing in find_failing_tasks(rows, now, percent):
-        own = [it for it in changes if it.task == failing.task and it.signal in ("failures", "crashes")]
+        own = [it for it in changes if it.task == failing.task and it.signal in FAILING]
+        if failing.is_over and own:
+            continue
         if not any(it.signal == "crashes" or it.is_permanent or it.after >= HARMFUL_RETRIES for it in own):
             changes = [*(it for it in changes if it not in own), failing]
     return changes
@@ -188,7 +216,7 @@ def _is_isolated(drop: Change, rows: Sequence[ActivityRow], now: float) -> bool:
     )
 
 
-def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
+def _with_runs(plan: Plan, runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
     change = explained.change
     if change.signal in ("wait", "capacity"):
         return explained
@@ -202,7 +230,9 @@ def _with_runs(runs: RunStore, explained: ExplainedChange) -> ExplainedChange:
         return explained._replace(lifetimes_s=(_lifetime_s(earlier), _lifetime_s(recent)))
     if change.signal == "surge":
         return _with_source_of_surge(runs, explained, recent, earlier)
-    if change.signal in ("failures", "crashes"):
+    if change.signal == "crashes":
+        explained = explained._replace(crash_cause=find_usual_cause(plan, recent))
+    if change.signal in FAILING:
         return _with_failed_calls(runs, explained, recent, earlier)
     affected = [each for each in recent if _is_affected(change, each)]
     trait = None
@@ -290,15 +320,9 @@ def _dated_calls(records: Sequence[RunRecord]) -> list[Call]:
     ]
 
 
-def _is_counted_failure(change: Change, event: RunEvent) -> bool:
-    if change.workers and event.worker not in change.workers:
-        return False
-    return event.state in ("failed", "dead") or (event.state == "retrying" and not change.is_permanent)
-
-
 def _is_affected(change: Change, record: RunRecord) -> bool:
     if change.signal == "failures":
-        return any(_is_counted_failure(change, event) for event in record.run.history)
+        return any(is_failure(change, event) for event in record.run.history)
     if change.signal == "crashes":
         return record.was_interrupted
     border_s = change.after if change.is_tail else math.sqrt((change.before or 0) * change.after)

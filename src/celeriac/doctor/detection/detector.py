@@ -91,6 +91,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
         silent_workers: For a loss of capacity, the workers that no longer start tasks.
         is_threshold: Whether it exceeds `[alerts].failures`, instead of differing from the past.
         is_lead: Whether it is too small to report without other evidence of harm.
+        is_over: Whether only its end is worth reporting.
     """
 
     signal: SignalName
@@ -111,6 +112,7 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     silent_workers: tuple[str, ...] = ()
     is_threshold: bool = False
     is_lead: bool = False
+    is_over: bool = False
 
     @property
     def is_permanent(self) -> bool:
@@ -212,7 +214,7 @@ def _is_only_polling(change: Change) -> bool:
 def find_failing_tasks(rows: Sequence[ActivityRow], now: float, percent: int) -> Iterator[Change]:
     """Yield the tasks of which more than a percentage of calls failed permanently in the last ten minutes.
 
-    This needs no past. A task is left out once its latest successes are too many to be chance.
+    This needs no past. A change `is_over` once the task's latest successes are too many to be chance.
     """
     recent = (row for row in rows if not row.worker and row.at >= now - _FAILURE_WINDOW_S)
     for own in group_by(recent, attrgetter("task")).values():
@@ -224,9 +226,14 @@ def find_failing_tasks(rows: Sequence[ActivityRow], now: float, percent: int) ->
         failing = [at for at, sample in points if sample.total]
         during = Sample.pooled(sample for at, sample in points if failing[0] <= at <= failing[-1])
         successes = sum(sample.size for at, sample in points if at > failing[-1])
-        if successes * during.mean < MIN_FAILURES:
-            change = _describe(LOSSES, _Shift(failing[0], Sample(), during), own)
-            yield replace(change, after=share, affected=ended.failed, release=None, is_threshold=True)
+        yield replace(
+            _describe(LOSSES, _Shift(failing[0], Sample(), during), own),
+            after=share,
+            affected=ended.failed,
+            release=None,
+            is_threshold=True,
+            is_over=successes * during.mean >= MIN_FAILURES,
+        )
 
 
 def settling_time(signal: str | None, since: float) -> float:

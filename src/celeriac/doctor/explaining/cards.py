@@ -50,8 +50,8 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
         count: How much it affects, with the unit, such as "about 28 failing calls".
         queue: Its queues, such as 'queue "mail"', unless the title or the place names them.
         key: The key of a policy that it concerns, such as 'key "acme" and 2 others'.
-        error: The class of the most common exception, if calls are failing. Otherwise, the error that has left
-            calls dead or waiting, or that of an outage.
+        error: The most common exception or cause of crashes, if calls are failing. Otherwise, the error that has
+            left calls dead or waiting, or that of an outage.
         more: The rest of a long fix.
         evidence: What was observed, one observation each.
     """
@@ -156,7 +156,9 @@ def _describe_error(incident: Incident) -> str:
     cause = incident.cause
     if incident.is_outage:
         return cause.message
-    if cause.change.error:
+    if cause.change.crash_cause:
+        return cause.change.crash_cause
+    if cause.change.error and cause.quoted_error in ("", HIDDEN):
         return cause.change.error.rpartition(".")[2]
     errors = [cause.quoted_error]
     if cause.calls and cause.calls.state in ("dead", "failed"):

@@ -9,9 +9,11 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
+from celeriac.control.explaining.repeats import advise_on_death
 from celeriac.control.fleet.worker_queries import pool_of_worker
 from celeriac.doctor.detection.changes import HARMFUL_RETRIES, ExplainedChange
 from celeriac.doctor.detection.detector import Change
+from celeriac.doctor.detection.recovery import Recovery
 from celeriac.doctor.explaining.error_kinds import CONTENTION, CRASH, STORAGE, classify_error
 from celeriac.doctor.explaining.unfinished_calls import Fate
 from celeriac.doctor.finding import (
@@ -266,6 +268,29 @@ def describe_change(
     return _with_place(finding, explained)
 
 
+def describe_recovery(change: Change, recovery: Recovery, now: float) -> Finding:
+    """Return the finding for a task that has stopped failing. It has no signal, so no incident is joined to it."""
+    return Finding(
+        level="advice",
+        at=f"task {change.task}",
+        title=f"{change.task} has recovered",
+        impact="Its calls are succeeding again.",
+        message=f"its last failure was {format_elapsed_seconds(max(now - recovery.last_failure_at, 0))} ago, "
+        f"and {format_count(recovery.successes, 'call', 'has', 'have')} succeeded since",
+        fix="replay its dead letters, if it has any",
+        facts={"successes": recovery.successes},
+        subject=Subject("task-name", change.task),
+        task=change.task,
+        queues=change.queues,
+        calls=CallQuery(
+            task=change.task,
+            errors=change.signal == "failures",
+            interrupted=change.signal == "crashes",
+            since=int(change.since),
+        ),
+    )
+
+
 def _query_of(explained: ExplainedChange, waiting: Sequence[PendingTask]) -> CallQuery:
     change = explained.change
     if change.signal == "capacity":
@@ -290,6 +315,7 @@ def _details_of(explained: ExplainedChange, now: float, waiting: Sequence[Pendin
         now=round_to_ms(change.after),
         release=change.release,
         error=change.recent.error if explained.error or change.signal == "failures" else "",
+        crash_cause=explained.crash_cause,
         cpus=round(change.recent.cpu_s / max(now - change.since, 1), 1) if change.signal == "slower" else 0,
         former_queues=", ".join(explained.former_queues),
         sender=explained.sender,
@@ -437,10 +463,12 @@ def _account_of_failures(explained: ExplainedChange) -> _Account:
     compared = _compared(change, f"{change.before or 0:.0%}")
     if change.signal == "crashes":
         message = f"{change.after:.0%} of the attempts of {task} have ended in a crash{compared}"
+        if explained.crash_cause:
+            message += f"; the most common cause is: {explained.crash_cause}"
         return _Account(
             "keeps losing its process",
             message,
-            f"{CRASH.fix}, and at the input of the calls that crash",
+            f"{advise_on_death(explained.crash_cause) or CRASH.fix}, and at the input of the calls that crash",
             True,
             is_mostly,
         )

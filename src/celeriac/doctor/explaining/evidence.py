@@ -210,21 +210,19 @@ class _Inquiry:
 
     def _worker_states(self) -> Iterator[_Clue]:
         """Read this host's heartbeats, because a worker that cannot reach the broker cannot reply."""
+        for death in reversed(self._snapshot.deaths.result()):
+            if self._is_involved(death.worker) and death.at >= self._since - _LEAD_S:
+                yield _Clue(f"{death.worker} died {self._ago(death.at)}: {death.cause}")
         for beat in self._snapshot.pulses.result():
-            if not self._is_involved(beat.name):
+            if not (beat.alive and self._is_involved(beat.name)):
                 continue
-            last_at = self._snapshot.now - beat.beat_age_s
-            if not beat.alive and last_at >= self._since - _LEAD_S:
-                yield _Clue(
-                    f"{beat.name} ended without a shutdown {self._ago(last_at)}, as after a kill or a crash"
-                )
-            elif beat.alive and beat.phase == heartbeats.CONNECTING:
+            if beat.phase == heartbeats.CONNECTING:
                 fix = f"check the network and the credentials between {beat.name} and the broker"
                 is_missed = self._kind in ("capacity", "queue-unread")
                 yield _Clue(
                     f"{beat.name} is running, but is not connected to the broker", fix if is_missed else ""
                 )
-            elif beat.alive and beat.not_ready_reason:
+            elif beat.not_ready_reason:
                 yield _Clue(f"{beat.name} is not ready: {sanitize_line(beat.not_ready_reason)}")
 
     def _operator_actions(self) -> Iterator[_Clue]:

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor
 from celeriac.doctor.detection.detector import settling_time
+from celeriac.doctor.detection.recovery import FAILING
 from celeriac.doctor.examination import DoctorReport
 from celeriac.doctor.explaining.cards import card_of
-from celeriac.doctor.incidents import Incident
+from celeriac.doctor.incidents import Incident, change_together, speak_for_peers
 from celeriac.doctor.muting import letter_group_key
 from celeriac.doctor.notifying.delivery import addresses_of
 from celeriac.plan import Plan
@@ -149,7 +150,7 @@ class IncidentTracker:
             key for key, each in letters.items() if each.group.last_died_at > self._reported_until(key, now)
         }
         found_at, self._found_at = self._found_at, {}
-        for incident in (each for each in incidents if each.level == "trouble"):
+        for incident in _join_shared_failures([each for each in incidents if each.level == "trouble"]):
             failing = {it.task for it in (incident.cause, *incident.related) if it.kind in _FAILURE_KINDS}
             own = {key for key, each in letters.items() if each.group.task in failing}
             record = _describe_incident(incident, now)
@@ -169,6 +170,29 @@ class IncidentTracker:
     def _reported_until(self, key: str, now: float) -> float:
         seen = (each.seen_at for each in self.records.values() if key in each.keys and not each.is_muted)
         return max(seen, default=now - RECENT_S)
+
+
+def _join_shared_failures(incidents: Sequence[Incident]) -> Iterator[Incident]:
+    """Join the tasks that have begun to fail together, so that the outage of a service is announced once."""
+    groups: list[list[Incident]] = []
+    for incident in incidents:
+        if group := next((each for each in groups if _fail_together(each[0], incident)), None):
+            group.append(incident)
+        else:
+            groups.append([incident])
+    for first, *peers in groups:
+        if not peers:
+            yield first
+            continue
+        cause = speak_for_peers(first.cause, len(peers) + 1)
+        related = (*first.related, *(it for peer in peers for it in (peer.cause, *peer.related)))
+        yield replace(first, title=cause.title, cause=cause, related=related)
+
+
+def _fail_together(one: Incident, other: Incident) -> bool:
+    is_same_signal = one.cause.signal in FAILING and one.cause.signal == other.cause.signal
+    is_muted_alike = (one.mute is None) == (other.mute is None)
+    return is_same_signal and is_muted_alike and change_together(one.cause, other.cause)
 
 
 def _letters_by_cause(groups: Sequence[FailureSummary], incidents: Sequence[Incident]) -> dict[str, _Letters]:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac.control.broker import QueueReport
 from celeriac.doctor.detection.changes import ExplainedChange
 from celeriac.doctor.detection.detector import Change
-from celeriac.doctor.explaining.change_wording import RUNAWAY_PER_S, describe_change
+from celeriac.doctor.explaining.change_wording import RUNAWAY_PER_S, describe_change, describe_recovery
 from celeriac.doctor.finding import PATIENCE_S, Finding, RuleDisabled, rule
 from celeriac.doctor.readings.backlogs import Blocker, find_blocker
 from celeriac.doctor.readings.snapshot import ReadingUnavailable, SystemSnapshot
@@ -49,6 +49,9 @@ def check_changes(snapshot: SystemSnapshot) -> Iterator[Finding]:
     _require_recorder(snapshot.plan, changes, queues)
     for explained in changes:
         change = explained.change
+        if explained.recovery:
+            yield describe_recovery(change, explained.recovery, snapshot.now)
+            continue
         has_duplicates = explained.trait is not None and explained.trait.kind == "duplicates"
         is_loop = explained.is_loop and (not change.is_lead or change.after >= RUNAWAY_PER_S)
         if is_loop or has_duplicates or not _is_expected(snapshot, change, queues):

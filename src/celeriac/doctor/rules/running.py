@@ -275,6 +275,7 @@ def check_unplanned_repeats(snapshot: SystemSnapshot) -> Iterator[Finding]:
             message=f"{format_count(len(repeats), 'call')} of {task} ran more than once in the last hour, "
             f"most recently because {repeat.cause}",
             title=f"{task} ran more than once",
+            impact=f"Its work may have been done twice, because {repeat.cause}.",
             task=task,
             affected=len(repeats),
             calls=CallQuery(task=task, interrupted=True, since=int(snapshot.now) - 3600),

@@ -90,7 +90,7 @@ def check_unresolved_dead_letters(snapshot: SystemSnapshot) -> Iterator[Finding]
         yield Finding(
             at=f"queue {queue}",
             title=f'Queue "{queue}" has dead letters',
-            task=largest.task,
+            task=largest.task if all(count.task == largest.task for count in counts) else None,
             queues=(queue,),
             affected=total,
             unit="dead letter",
