@@ -227,6 +227,16 @@ class History:
             states |= dict.fromkeys(set(dead) - {letter.task_id for letter in letters}, "failed")
         return states
 
+    def find_discarded(self, runs: Iterable[RunRecord]) -> set[str]:
+        """Return the ids of the runs that have ended as a dead letter which was then discarded."""
+        dead = tuple(run.run.task_id for run in runs if run.outcome.state == "dead")
+        if not dead:
+            return set()
+        wanted = LetterFilter(task_ids=dead, states=(*OPEN, "discarded"))
+        letters = self._letters.find_for_list(wanted, 2 * len(dead))
+        unresolved = {letter.task_id for letter in letters if letter.state in OPEN}
+        return {str(letter.task_id) for letter in letters} - unresolved
+
     def recent_workflow_runs(self, limit: int, wanted: RunFilter = RunFilter()) -> list[RunRecord]:  # noqa: B008 - frozen
         """Return a sample of the recent runs that match `wanted` and may be part of a workflow."""
         return self._runs.recent_workflow_runs(limit, wanted)
@@ -336,6 +346,7 @@ def run_to_json(seen: RunRecord) -> dict[str, object]:
     return {
         "task_id": run.task_id,
         **msgspec.structs.asdict(outcome),
+        "attempts": seen.attempts,
         **description,
         "facts": seen.described.facts(),
         "error": run.mishap.error if run.mishap else None,

@@ -17,6 +17,7 @@ from celeriac.message.user_data import Public, Repr
 _NOT_FACTS = frozenset(
     {"args", "kwargs", "expires", "tags", "key", "claim", "root_id", "parent_id", "group_id"}
 )
+ERRBACK = "errback"
 
 
 class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -31,6 +32,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
         root_id, parent_id, group_id: The task's place in its workflow.
         schedule: The name of the schedule that sent it.
         caller: The id of the task that waits for it in `call`.
+        role: "errback" if the failure of another task has sent it.
     """
 
     args: Repr[str | None] = None
@@ -44,6 +46,7 @@ class TaskDescription(msgspec.Struct, frozen=True, omit_defaults=True):
     schedule: Public[str | None] = None
     caller: Public[str | None] = None
     key: str | None = None
+    role: Public[str | None] = None
 
     def known_fields(self) -> dict[str, Any]:
         """Return the fields that differ from their defaults."""
@@ -77,4 +80,5 @@ def describe(message: TaskMessage) -> TaskDescription:
         group_id=text("group"),
         schedule=message.schedule,
         caller=caller.task_id if (caller := message.caller) else None,
+        role=ERRBACK if message.errback else None,
     )

@@ -4,6 +4,7 @@ import time
 
 import pytest
 from celery import chain, chord, group
+from msgspec.structs import replace
 
 from applications.console import app_of, keep, letter, record
 from celeriac.app.pending_stores.broker import BrokerPendingStore
@@ -11,6 +12,7 @@ from celeriac.control import cancelling
 from celeriac.control.actions import workflows
 from celeriac.control.listing.following import CanvasTasks, follow_ids
 from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
+from celeriac.message.description import TaskDescription
 from celeriac.plan import Records, Security
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
 from celeriac.security.encryption import new_key
@@ -261,3 +263,45 @@ def test_countdown_is_not_shown_as_waiting_time(console):
     record(client.plan, Run(task_id="late", history=history, description=description))
     assert "after waiting 30" in client.get("/tasks/late").text
     assert "the wait of shop.mail: 30" in client.get("/workflows/mails").text
+
+
+def test_discarded_step_is_not_dead_and_cannot_be_replayed(console):
+    client = console(records=Records())
+    keep(client.plan, letter(task_id="row"))
+    record(client.plan, run("row", "shop.import_row", "dead", steps=[(0, "shop.total", "total")]))
+    assert "Replay workflow" in client.get("/workflows/row").text
+
+    client.post("/tasks/row/discard", json={})
+
+    assert client.get("/workflows/row", headers=JSON).json()["nodes"][0]["states"] == {"discarded": 1}
+    page = client.get("/workflows/row").text
+    assert "Replay workflow" not in page and "Cancel workflow" not in page
+    assert [it["state"] for it in client.get("/workflows", headers=JSON).json()["workflows"]] == ["discarded"]
+
+
+def test_errback_is_not_listed_as_a_workflow(console):
+    client = console(records=Records())
+    refund = run("refund", "shop.refund", group_id="errbacks", parent_id="row", root_id="row")
+    received = RunEvent(1.0, "received", detail=EventDetail(facts=TaskDescription(role="errback")))
+    record(
+        client.plan,
+        run("row", "shop.import_row", "failed", steps=[(0, "shop.total", "total")]),
+        replace(refund, history=(received, *refund.history)),
+    )
+    lines = client.get("/workflows", headers=JSON).json()["workflows"]
+    assert [line["name"] for line in lines] == ["shop.import_row → shop.total"]
+
+
+def test_replayed_step_counts_all_its_attempts_and_not_the_time_that_it_was_dead(console):
+    client, at = console(records=Records()), time.time() - 900
+    events = (
+        RunEvent(at, "running", attempt=1),
+        RunEvent(at + 2, "failed", attempt=1),
+        RunEvent(at + 602, "running", attempt=1, generation=1),
+        RunEvent(at + 605, "succeeded", attempt=1, generation=1),
+    )
+    record(client.plan, replace(run("row", "shop.import_row", group_id="rows"), history=events))
+    page = client.get("/workflows/row").text
+    assert "the time that shop.import_row was dead: 10m" in page
+    assert '<td class="n">5.0s</td></tr>' in page
+    assert client.get("/tasks", headers=JSON).json()["runs"][0]["attempts"] == 2

@@ -21,6 +21,7 @@ from celeriac.control.history import History
 from celeriac.errors import CeleriacError
 from celeriac.message import TaskMessage
 from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
+from celeriac.message.description import ERRBACK
 from celeriac.plan import Plan
 from celeriac.records import RUN_STATES, PlannedStep, RunFilter, RunRecord
 from celeriac.security import message_guard_of
@@ -97,7 +98,9 @@ def recent_workflows(history: History, limit: int) -> list[list[RunRecord]]:
     known = {run.run.task_id: run for run in sample}
     ids = tuple(_neighbour_ids(sample) - known.keys())[:MAX_RUNS]
     known |= {run.run.task_id: run for run in history.page(RunFilter(task_ids=ids), MAX_RUNS)}
-    return [runs for runs in _split(known.values()) if workflow_name(runs)]
+    # Celery sends errbacks as a group. They are shown with the task that has failed.
+    parts = (runs for runs in _split(known.values()) if first_run(runs).described.role != ERRBACK)
+    return [runs for runs in parts if workflow_name(runs)]
 
 
 def find_members(history: History, member_id: str) -> Members:
