@@ -19,10 +19,10 @@ from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state
 
 from celeriac.events import emit
-from celeriac.observe.death_log import HEARTBEATS_FOLDER, DeathLog
 from celeriac.observe.vitals import Vitals, VitalsMonitor, decode_vitals
 from celeriac.plan import Plan
 from celeriac.system import private_files
+from celeriac.system.death_log import HEARTBEATS_FOLDER, DeathLog
 from celeriac.system.locks import lock_file_for_this_process
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT

@@ -16,11 +16,11 @@ from pathlib import Path
 from celeriac.control.fleet.processes import ProcessState
 from celeriac.errors import CANNOT_START
 from celeriac.events import emit
-from celeriac.observe.death_log import DeathLog, LoggedDeath
 from celeriac.plan import Process
 from celeriac.supervise.child import ChildProcess
 from celeriac.supervise.output import PrefixedOutput
 from celeriac.system.backoff import Backoff
+from celeriac.system.death_log import DeathLog, LoggedDeath
 from celeriac.units import format_duration
 
 FIRST_RESTART_DELAY = timedelta(seconds=0.5)

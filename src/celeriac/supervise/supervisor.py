@@ -17,7 +17,6 @@ from pathlib import Path
 from celeriac.control.fleet.processes import SupervisorState
 from celeriac.errors import CeleriacError, SuperviseError, redacted
 from celeriac.events import emit
-from celeriac.observe.death_log import DeathLog
 from celeriac.plan import Process
 from celeriac.plan.rules.platforms import kill_timeout_s
 from celeriac.supervise.autoscale import AutoscaledPool, AutoscaledPoolGroup
@@ -32,6 +31,7 @@ from celeriac.supervise.output import PrefixedOutput
 from celeriac.supervise.process import SupervisedProcess
 from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAndStatusFiles, RestartStatus
 from celeriac.system.deadlines import start_call
+from celeriac.system.death_log import DeathLog
 from celeriac_probe import heartbeats
 
 #: Stop the notifier before it can report the shutdown, then producers, the recorder after the workers' last dead

@@ -7,10 +7,10 @@ import pytest
 
 from applications.console import record
 from celeriac.console.pages.metrics import Series, chart_definitions
-from celeriac.observe.death_log import DeathLog, LoggedDeath
 from celeriac.observe.heartbeat import WorkerHealth, heartbeats_folder
 from celeriac.plan import Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
+from celeriac.system.death_log import DeathLog, LoggedDeath
 from celeriac_probe import heartbeats
 
 WORKER = "web-1@host"

@@ -26,7 +26,6 @@ from celeriac.doctor.readings.workers import WorkerReadings
 from celeriac.errors import BrokerError
 from celeriac.flow.interventions.overrides import Pause
 from celeriac.history.conversion import redacted_arguments
-from celeriac.observe.death_log import DeathLog, LoggedDeath
 from celeriac.observe.vitals import LongRun, Vitals
 from celeriac.observe.worker_errors import LoggedError, latest_errors, remember_error
 from celeriac.pending import PendingTask
@@ -34,6 +33,7 @@ from celeriac.plan import Pool, Queue, Records
 from celeriac.plan.tables.observing import Alerts
 from celeriac.records import AuditEntry, AuditLog, Description, EventDetail, Run, RunError, RunEvent
 from celeriac.records.activity import Activity, ActivityRow
+from celeriac.system.death_log import DeathLog, LoggedDeath
 
 pytestmark = pytest.mark.usefixtures("stopped_wall_clock")
 

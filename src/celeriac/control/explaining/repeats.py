@@ -10,8 +10,8 @@ import msgspec
 
 from celeriac.control.actions.steps import SUSPENSION_CAUSES
 from celeriac.control.history import History
-from celeriac.observe.death_log import LoggedDeath
 from celeriac.records import FINAL, RunEvent, RunFilter, RunRecord, without_blocked_starts
+from celeriac.system.death_log import LoggedDeath
 
 RepeatKind = Literal[
     "retry", "crash", "lease", "shutdown", "checkpoint", "requeue", "operator", "resent", "unknown"

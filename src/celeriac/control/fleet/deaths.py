@@ -15,10 +15,10 @@ from msgspec.structs import asdict, replace
 from celeriac.control.explaining.repeats import describe_interruption
 from celeriac.control.history import History
 from celeriac.message.user_data import Public
-from celeriac.observe.death_log import KEEP_S, DeathLog
 from celeriac.plan import Plan
 from celeriac.records import RunEvent, RunFilter, RunRecord
 from celeriac.records.run import ended_attempts
+from celeriac.system.death_log import KEEP_S, DeathLog
 
 _MAX_RUNS = 200
 _LOST_LEASE = "it was killed, froze or lost its connection, and the broker delivered its tasks again"
