@@ -18,6 +18,7 @@ Kind = Literal[
     "equal",  # duplicate calls of a unique task, which run one at a time
     "held",  # marks a call that is stored in a unique task's claim
     "paused",
+    "breaker",  # calls that an open circuit breaker has refused
     "batch",  # calls that are waiting for their batch
     "after",  # tasks that depend on another task
     "event",
@@ -38,11 +39,15 @@ REASONS: dict[str, BlockedReason] = {
     "equal": "duplicate",
     "held": "duplicate",
     "paused": "pause",
+    "breaker": "breaker",
     "batch": "batch",
     "after": "dependency",
     "event": "event",
 }
 _GROUP_SEPARATOR = "\x1f"
+#: A breaker's queue is named like a pause that nobody has set. A worker that does not know the kind therefore releases
+#: its calls, which would otherwise stay parked after a rollback.
+_BREAKER_QUEUE = "paused/breaker:"
 
 
 class PermitQueueSpec(NamedTuple):
@@ -95,11 +100,16 @@ class StoreKeyNames:
 
     def permit_queue_name(self, kind: Kind, subject: str) -> str:
         """Return the name of a permit queue."""
+        if kind == "breaker":
+            return f"{self.prefix}{_BREAKER_QUEUE}{subject}"
         return f"{self.prefix}{kind}/{digest_if_too_long(subject, 100)}"
 
     def parse_permit_queue_name(self, name: str) -> tuple[str, str]:
         """Return the kind and subject of a permit queue."""
-        kind, _, subject = name.removeprefix(self.prefix).partition("/")
+        name = name.removeprefix(self.prefix)
+        if name.startswith(_BREAKER_QUEUE):
+            return "breaker", name.removeprefix(_BREAKER_QUEUE)
+        kind, _, subject = name.partition("/")
         return kind, subject
 
     def parked_group_label(self, group: ParkedTaskGroup) -> str:

@@ -166,7 +166,7 @@ def test_breaker_block_defers_the_task_and_counts_only_its_exceptions(shop, serv
     worker.wait_for_log("breaker code is open")
     service.works = True
     waiting = app.send_task("shop.block")
-    worker.wait_for_log("waits at the broker")
+    worker.wait_for_log("waits for its turn")
     assert waiting.get(timeout=60) == "fine"
     assert len(service.calls) == 3
 
@@ -202,7 +202,7 @@ def test_deferred_task_holds_no_slot_and_reset_closes_the_breaker(shop, service)
         app.send_task("shop.call", retries=1)
     worker.wait_for_log("breaker service is open")
     held = app.send_task("shop.call")
-    worker.wait_for_log(f"shop.call[{held.id}] waits at the broker")
+    worker.wait_for_log(f"shop.call[{held.id}] waits for its turn")
     service.works = True
     assert app.send_task("shop.block").get(timeout=60) == "fine", (
         "the one slot of this worker is free for others"
@@ -212,7 +212,7 @@ def test_deferred_task_holds_no_slot_and_reset_closes_the_breaker(shop, service)
     shown = json.loads(shop.celeriac("breakers", "--json").stdout)["breakers"]
     assert [(it["name"], it["state"], it["tasks"]) for it in shown] == [("service", "open", ["shop.call"])]
     assert "closed" in shop.celeriac("breakers", "--reset", "service").stdout
-    assert app.send_task("shop.call").get(timeout=60) == "fine 0"
+    assert held.get(timeout=60) == "fine 0"
 
 
 @pytest.mark.full

@@ -73,7 +73,9 @@ class BlockedTaskStore(BlockedTasks):
                 )
         for limit in permits.limits_due_for_sweep([names.prefix], _MAX_DUE):
             if limit.group and (group := names.parse_group_label(limit.group)).kind in REASONS:
-                due[group.queue, REASONS[group.kind]] += limit.has_work or limit.overdue_s is not None
+                # A breaker needs a worker for its probe.
+                needs_worker = limit.has_work or limit.overdue_s is not None or group.kind == "breaker"
+                due[group.queue, REASONS[group.kind]] += needs_worker
         for task in (*self._released_tasks_not_yet_published(), *self._duplicate_calls_from_older_version()):
             row = task.message.queue, self._blocked_reason(task)
             counts[row] += len(task.message.calls or [task])

@@ -118,8 +118,9 @@ def describe_blocked_task(  # noqa: PLR0912, PLR0915 - one case for each kind of
             if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
                 next_step = "to let more tasks start, raise its rates in the plan"
         case "breaker":
-            sentence = f'{name} is waiting{until}, because the circuit breaker "{subject}" is open.'
-            next_step = suggest_breaker_reset(f"celeriac breakers --reset {quoted}")
+            which = f" ({subject})" if subject else ""
+            sentence = f"{name} is blocked by a circuit breaker{which}."
+            next_step = Command("celeriac breakers")
         case "pause":
             sentence = f"{name} is waiting, because {subject} is paused{until}."
             next_step = Command(f"celeriac resume {quoted}")

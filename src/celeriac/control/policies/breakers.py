@@ -20,7 +20,7 @@ from celeriac.control.policies.backlogs import (
 )
 from celeriac.coordination import Coordination, open_coordination
 from celeriac.errors import FlowError
-from celeriac.flow import BreakerState, SharedBreaker
+from celeriac.flow import BreakerState, SharedBreaker, get_flow_control
 from celeriac.flow.throttling.breaker import State, select_unclosed
 from celeriac.flow.throttling.breaker_index import BreakerIndex, ListedBreaker, key_of_breaker
 from celeriac.message.user_data import Public
@@ -159,11 +159,11 @@ def reset_breaker(
     """Close a circuit breaker, which may be declared only in code.
 
     Args:
-        load: Returns the app. With it, the tasks that the breaker has deferred become due.
+        load: Returns the app. With it, the calls that the breaker has refused are released at once.
         key: Close only the breaker of this key. By default, those of all keys are closed.
 
     Returns:
-        A sentence about the deferred tasks, if this broker cannot wake them.
+        A sentence about those calls, if they may be at a broker that cannot wake them.
 
     Raises:
         FlowError: If the plan has no such breaker and no breaker of that name has opened, or if it has no keys.
@@ -182,7 +182,11 @@ def reset_breaker(
             return None
         with applying_to_backlog("the breaker was closed"):
             wake_tasks_of_breakers(load(), {breaker.id for breaker in breakers})
-    return unreachable_backlog_note(load())
+    app = load()
+    is_store_local = get_flow_control(app).context.store_may_be_unreachable_for_workers
+    if name in _breakers_declared_in_plan(plan) or not is_store_local:
+        return None
+    return unreachable_backlog_note(app)
 
 
 def _describe_target(plan: Plan, name: str, key_forms: Sequence[str]) -> str:
@@ -216,7 +220,7 @@ def _select_breakers(
             f'all keys share the breaker "{name}", so it cannot be closed for one. Nothing was changed.',
             fix="leave out the key, or set per_key = true in the breaker",
         )
-    # The state of a breaker can be stored without its entry, if a worker has died between the two writes.
+    # An open breaker has no entry until its next refusal, if a worker has died between the two writes.
     keys = [key for key in key_forms if key in listed_keys] or key_forms
     return [SharedBreaker(settings, store, key=key) for key in keys]
 

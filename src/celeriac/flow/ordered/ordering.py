@@ -301,12 +301,18 @@ class OrderedKeys:
         ordered = self._select_ordered(limits) | letters.keys()
         holders = permits.read_holders([limit for limit in limits if limit in ordered])
         turns = {limit: found[0] for limit, found in holders.items() if found}
-        parked = permits.select_parked_tickets([turn.ticket for turn in turns.values() if turn.is_overdue])
+        parked = permits.select_parked_tickets(
+            [turn.ticket for turn in turns.values() if turn.state != "running"]
+        )
         waits = {
             limit: _explain(turn, letters.get(limit), is_parked=turn.ticket in parked)
             for limit, turn in turns.items()
         }
-        delayed = {turns[limit].ticket: limit for limit, wait in waits.items() if wait.cause == "scheduled"}
+        delayed = {
+            turns[limit].ticket: limit
+            for limit, wait in waits.items()
+            if wait.cause == "scheduled" or (wait.cause == "queued" and turns[limit].ticket in parked)
+        }
         for ticket, throttle in read_deferrals(self._context, list(delayed)).items():
             waits[delayed[ticket]] = waits[delayed[ticket]]._replace(cause=throttle)
         return waits

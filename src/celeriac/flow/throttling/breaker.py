@@ -32,8 +32,8 @@ _CHUNK = 1000
 _MAX_WRITE_ATTEMPTS = 5
 #: How long a task is deferred while the store is unavailable.
 _OUTAGE_WAIT = timedelta(seconds=5)
-_MAX_RECHECK_S = 10.0
-_MIN_RECHECK_S = 0.2
+_MAX_RECHECK = timedelta(seconds=10)
+_MIN_RECHECK = timedelta(seconds=0.2)
 
 
 class AdmittedCall(NamedTuple):
@@ -95,7 +95,10 @@ class SharedBreaker:
                 state, version = self._load_state()
                 if state.state == "closed":
                     return AdmittedCall(state, version)
-                if self._store.load_document(self._state_timer_key(state)) is not None:
+                if not self.may_probe(state):
+                    # The sweeper finds the breaker of a parked call in the index, which a crash may have left behind.
+                    if not BreakerIndex(self._store).find([self.id]):
+                        self._add_to_index()
                     raise self._breaker_open_error(state)
                 probing = state.transitioned_to("probing", self._now())
                 probe = HalfOpenProbeLease(self._store, self._state_timer_key(probing), self._probe_lease_ttl)
@@ -108,10 +111,26 @@ class SharedBreaker:
             raise self._log_outage_and_build_open_error(error) from error
         raise self._breaker_open_error(state)
 
-    def record_success(self, call: AdmittedCall) -> None:
-        """Record a success. A successful probe closes the breaker."""
+    def may_probe(self, state: BreakerState) -> bool:
+        """Return whether a breaker that is not closed has cooled down, and has no running probe."""
+        return self._store.load_document(self._state_timer_key(state)) is None
+
+    def time_until_recheck(self, state: BreakerState) -> timedelta:
+        """Return how long a breaker that is not closed will probably go on refusing calls."""
+        if state.state == "probing":
+            return self.recheck_interval
+        left = self.settings.cool_down - timedelta(seconds=self._now() - state.since)
+        return min(max(left, timedelta()), self.settings.cool_down)
+
+    @property
+    def recheck_interval(self) -> timedelta:
+        """How often to check for the outcome of a probe."""
+        return min(max(self.settings.cool_down / 4, _MIN_RECHECK), _MAX_RECHECK, self.settings.cool_down)
+
+    def record_success(self, call: AdmittedCall) -> bool:
+        """Record a success, and return whether it has closed the breaker, as that of a probe does."""
         if call.probe is None:
-            return
+            return False
         call.probe.stop_renewing()
         with self._suppress_store_outages():
             index = BreakerIndex(self._store)
@@ -123,6 +142,8 @@ class SharedBreaker:
             ):
                 emit("flow", "breaker.closed", breaker=self._label)
                 index.remove(listed)
+                return True
+        return False
 
     def record_failure(self, passage: AdmittedCall) -> None:
         """Record a failure. A failed probe reopens the breaker."""
@@ -192,11 +213,15 @@ class SharedBreaker:
             return
         cool_down_s = settings.cool_down.total_seconds()
         emit("flow", "breaker.opened", breaker=self._label, failures=failures, cool_down_s=cool_down_s)
+        self._add_to_index()
+
+    def _add_to_index(self) -> None:
+        settings = self.settings
         entry = ListedBreaker(
             name=settings.name,
             key=self.key,
             failures=settings.failures,
-            cool_down_s=cool_down_s,
+            cool_down_s=settings.cool_down.total_seconds(),
             plan=self._user.plan,
             task=self._user.task,
             expires_at=self._store.clock.now() + self._state_ttl("open").total_seconds(),
@@ -221,19 +246,14 @@ class SharedBreaker:
         return f"{self._key}:{state.timer}"
 
     def _breaker_open_error(self, state: BreakerState) -> BreakerOpen:
-        cool_down_s = self.settings.cool_down.total_seconds()
-        if state.state == "open":
-            wait_s = max(state.since + cool_down_s - self._now(), 0.0)
-        else:
-            wait_s = min(max(cool_down_s / 4, _MIN_RECHECK_S), _MAX_RECHECK_S)
-        # Add jitter, so that the waiting tasks do not all return at the same time.
-        wait_s = min(wait_s, cool_down_s) + min(cool_down_s / 10, _MAX_RECHECK_S) * random()  # noqa: S311
+        # Callers that wait by themselves must not all return at the same time.
+        jitter = min(self.settings.cool_down / 10, _MAX_RECHECK) * random()  # noqa: S311
         standing = "being probed" if state.state == "probing" else "open"
         calls = "calls" if self.key is None else "the calls of this key"
         refusal = BreakerOpen(
             "FLOW-001",
             f'the breaker "{self.settings.name}" is {standing}: {calls} are blocked.',
-            wait=timedelta(seconds=wait_s),
+            wait=self.time_until_recheck(state) + jitter,
             fix="fix the service that it guards; the first call after the cool-down tests it",
         )
         refusal.breaker_id = self.id

@@ -1,7 +1,7 @@
-"""The list of the circuit breakers that have opened, so that reports find them without scanning the store.
+"""The list of the circuit breakers that have opened, so that they can be found without scanning the store.
 
 It is spread over a fixed number of documents. One request reads them all, and each stays small while thousands of
-breakers are open. Only reports read it: whether a call is admitted depends on the breaker's own state.
+breakers are open. Reports and the sweeper read it. Whether a call is admitted depends on the breaker's own state.
 """
 
 from __future__ import annotations

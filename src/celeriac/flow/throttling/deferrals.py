@@ -22,6 +22,8 @@ Throttle = Literal["breaker", "rate"]
 THROTTLES: tuple[Throttle, ...] = ("breaker", "rate")
 #: A note outlasts its wait by this much, because the message is sent after it.
 _MARGIN = timedelta(seconds=30)
+#: Nobody knows how long a breaker will stay open.
+_PARKED_TTL = timedelta(days=7)
 _AT_ONCE = timedelta(milliseconds=1)
 _CHUNK = 1000
 
@@ -30,7 +32,7 @@ def note_deferral(context: FlowContext, message: TaskMessage, refusal: NotNow | 
     """Record that a breaker or a rate has deferred a call, or that it no longer does. An outage is ignored."""
     if refusal is not None and (reason := deferral_reason(refusal)) in THROTTLES:
         value = reason.encode()
-        ttl = refusal.wait + _MARGIN
+        ttl = _PARKED_TTL if reason == "breaker" else refusal.wait + _MARGIN
     elif message.blocked in THROTTLES:
         value = b""
         ttl = _AT_ONCE
