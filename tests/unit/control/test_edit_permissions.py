@@ -1,10 +1,14 @@
 """What an edit or a replay needs, and what it leaves in the audit log."""
 
 from contextlib import closing
+from datetime import timedelta
 
 import pytest
+from starlette.testclient import TestClient
 
+from applications.console import relax_timeouts, standalone_console
 from applications.inline_shop import Shop
+from celeriac import Operator
 from celeriac.control.access.audit import read_audit_log
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import ROLES, Actor, acting_as
@@ -13,7 +17,7 @@ from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.deadletters import CallEdit
 from celeriac.errors import NotAllowed
 from celeriac.message.description import TaskDescription
-from celeriac.plan import Records
+from celeriac.plan import Console, Records, Schedule
 from celeriac.records import LetterFilter
 
 OPERATOR = Actor("ole", "console", ROLES["operator"])
@@ -70,3 +74,29 @@ def test_numbers_need_the_permission_to_reveal(shop, role, sees_numbers):
     for shown in (rules.format_recorded_call("a", described), repr(rules.visible(described, "a"))):
         assert ("300" in shown, "19.99" in shown) == (sees_numbers, sees_numbers)
     assert rules.searches_arguments == sees_numbers
+
+
+def test_forms_hide_numbers_and_keep_them_when_they_are_sent_back(tmp_path, monkeypatch):
+    relax_timeouts(monkeypatch)
+    console = Console(auth="ole:word", roles={"ole": "operator, schedule"})
+    shop = Shop(tmp_path, records=Records(), console=console)
+    order = {"price": 48151.5, "count": 1}
+    task_id = shop.a.delay(order, fails=True).id
+    shop.work()
+    operator = Operator(shop.app)
+    operator.dead_letters()
+    operator.set_schedule("daily", Schedule(task="a", every=timedelta(days=1), args=(order,)))
+    application = standalone_console(shop.plan, shop.app)
+    with closing(application.state.site):
+        client = TestClient(application)
+        client.auth = ("ole", "word")
+        for path in (f"/tasks/{task_id}/edit", "/schedules/daily"):
+            page = client.get(path, headers={"accept": "text/html"})
+            assert "price" in page.text
+            assert "48151.5" not in page.text
+        edited = [{"price": "***", "count": 2}]
+        client.post(f"/tasks/{task_id}/replay", json={"args": edited, "kwargs": {}}).raise_for_status()
+        form = {"name": "daily", "task": "a", "every": "1d", "args": edited}
+        client.post("/schedules", json=form).raise_for_status()
+    assert shop.work()[-1] == order | {"count": 2}
+    assert list(operator.get_schedule("daily").args) == [order | {"count": 2}]

@@ -24,7 +24,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.pages.task import REVEAL_PARAMETER, authorize_and_audit_reveal, task_page_path
 from celeriac.console.rendering import quote_path_segment
-from celeriac.control.access.arguments import mask_arguments, restore_masked_values
+from celeriac.control.access.arguments import restore_masked_values
 from celeriac.control.actions.submitting import app_task_names
 from celeriac.control.history import lifecycle_state
 from celeriac.control.scheduling.occurrences import Occurrence, read_run_state
@@ -272,9 +272,11 @@ def _masked_arguments(
     context: ConsoleContext, request: PageRequest, schedule: Schedule
 ) -> dict[str, tuple[Any, Any]]:
     """Return args and kwargs as JSON values, each as the user sees it and as it is."""
-    level = context.privacy_rules_for(request.actor).argument_visibility(schedule.task)
+    privacy = context.privacy_rules_for(request.actor)
     text = typed_json.dumps({"args": schedule.args, "kwargs": schedule.kwargs})
-    return {key: (mask_arguments(value, level), value) for key, value in json.loads(text).items()}
+    return {
+        key: (privacy.mask_arguments(schedule.task, value), value) for key, value in json.loads(text).items()
+    }
 
 
 def _page_path(name: str) -> str:
