@@ -21,7 +21,6 @@ def codes_of(policy: Policy, limits: dict[str, SharedLimit]) -> list[str]:
     [
         (Policy(limit="imports", key="customer", concurrency=1, ordered=True), FAIR, []),
         (Policy(limit="imports", key="customer"), FAIR, []),
-        (Policy(limit="imports"), FAIR, ["PLAN-213"]),
         (
             Policy(limit="imports", key="customer"),
             {"imports": SharedLimit(rate="1/s", fair=True)},

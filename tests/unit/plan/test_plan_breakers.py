@@ -60,7 +60,6 @@ def test_a_task_with_a_key_is_asked_whether_keys_share_its_breaker():
     assert codes(a=Policy(key="customer", breaker=Breaker(name="smtp", per_key=True))) == []
 
 
-def test_a_breaker_for_each_key_needs_a_key_in_all_of_its_tasks():
+def test_a_breaker_for_each_key_cannot_also_be_shared():
     each = Breaker(name="smtp", per_key=True)
-    assert codes(a=Policy(breaker=each)) == ["PLAN-167"]
     assert codes(a=Policy(key="customer", breaker=each), b=Policy(breaker=SMTP)) == ["PLAN-070"]

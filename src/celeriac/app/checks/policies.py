@@ -15,7 +15,7 @@ from celeriac.errors import CeleriacError, PlanError
 from celeriac.events import emit
 from celeriac.message.arguments import is_position_in_doubt, position_of
 from celeriac.plan import Plan, Policy, matching_task_pattern
-from celeriac.plan.check import check_inheritance, check_policies
+from celeriac.plan.check import check_inheritance, check_missing_keys, check_policies, check_unused_limits
 from celeriac.plan.inheritance import MERGING_SETTINGS
 from celeriac.plan.report import raise_errors
 from celeriac.protocols import BoundTask
@@ -47,7 +47,19 @@ def find_policy_problems(app: Celery) -> list[PlanError]:
     if (runtime := find_runtime(app)) is not None:
         problems += check_inheritance(runtime.plan, tasks)
         problems += _find_mistakes_beyond_entries(app, runtime.plan, tasks)
+        if not any(problem.severity == "error" for problem in problems):
+            problems += check_missing_keys(
+                runtime.plan, {name: policy_of(task) for name, task in tasks.items()}
+            )
     return problems
+
+
+def find_unused_limits(plan: Plan, app: Celery) -> list[PlanError]:
+    """Return a warning for each limit that no task uses, unless a pool has another app, whose code may use it."""
+    if any(pool.app for pool in plan.pools.values()):
+        return []
+    policies = [policy_of(task) for task in app.tasks.values()]
+    return check_unused_limits(plan, [policy for policy in policies if isinstance(policy, Policy)])
 
 
 def require_valid_policies(app: Celery) -> None:
