@@ -1,7 +1,7 @@
 """What a worker must know about equal calls, beyond their claim, to merge a call that its sender could not.
 
 A claim describes only a task that is pending. A call from the outbox can reach a worker after that task has ended, or
-while a newer call without a claim is on its way. One short-lived document for each claim records both.
+while a newer call without a claim is on its way. One document for each claim records both.
 """
 
 from __future__ import annotations
@@ -12,13 +12,15 @@ from datetime import timedelta
 import msgspec
 from msgspec.structs import replace
 
+from celeriac.backends.base import ResultBackend
+from celeriac.backends.order import issue_of
 from celeriac.coordination.documents import update_document
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.merging.claims import DuplicateCallRule
 
-#: A duplicate that is delivered later than this runs again.
-_KEEP = timedelta(hours=1)
+#: A duplicate that is delivered later than this runs again. Results are kept for as long by default.
+_KEEP = timedelta(days=1)
 #: The prefix of the documents' names within a plan.
 CALL_LOGS = "equal-calls:"
 
@@ -34,6 +36,7 @@ class LoggedRun(msgspec.Struct, frozen=True, omit_defaults=True):
         arguments: The digest of its arguments, if the newest call wins.
         has_failed: Whether it is known to have failed, which matters if it stores no result.
         is_unclaimed: Whether its sender has left the merging to the worker.
+        issue: What tells its result from those of other calls with its task id, or None if that is unknown.
     """
 
     task_id: str
@@ -44,6 +47,14 @@ class LoggedRun(msgspec.Struct, frozen=True, omit_defaults=True):
     has_result: bool = True
     has_failed: bool = False
     is_unclaimed: bool = False
+    issue: str | None = None
+
+
+def is_result_of_run(backend: object, task_id: str, issue: str | None) -> bool:
+    """Return whether the result under a task id can be a logged run's. Only Celeriac's backends record its writer."""
+    if issue is None or not isinstance(backend, ResultBackend):
+        return True
+    return issue_of(backend.stored_lineage(task_id)) == issue
 
 
 class PendingCall(msgspec.Struct, frozen=True, omit_defaults=True):
