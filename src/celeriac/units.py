@@ -187,6 +187,18 @@ def format_local_time(at: float | None) -> str:
     )
 
 
+def format_time_in_zone(at: float, zone: str) -> str:
+    """Format epoch seconds as a date and time in a named zone, with the zone's abbreviation."""
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # noqa: PLC0415 - senders do not need it
+
+    try:
+        moment = datetime.fromtimestamp(at, ZoneInfo(zone))
+    except (ZoneInfoNotFoundError, ValueError):
+        # A custom tzinfo object has no IANA name.
+        moment = datetime.fromtimestamp(at, UTC)
+    return f"{moment:%Y-%m-%d %H:%M:%S %Z}"
+
+
 def format_size(size: int) -> str:
     """Format a size in plan syntax, using the largest unit that gives a whole number."""
     for unit, factor in reversed(_SIZE_UNITS_BYTES.items()):

@@ -20,7 +20,14 @@ from celeriac.history.conversion import label_masked_values
 from celeriac.pending.states import state_word
 from celeriac.records import FailureSummary, Letter
 from celeriac.redaction import error_line, escape_json_control_characters, sanitize, sanitize_line
-from celeriac.units import format_count, format_elapsed_seconds, format_latency, format_local_time, truncate
+from celeriac.units import (
+    format_count,
+    format_elapsed_seconds,
+    format_latency,
+    format_local_time,
+    format_time_in_zone,
+    truncate,
+)
 
 STATIC = Path(__file__).parent / "static"
 #: A time as `celeriac why` prints it, or a task id.
@@ -53,6 +60,7 @@ def jinja_environment() -> Environment:
     templates.filters.update(
         ago=format_relative_time,
         moment=format_time,
+        in_zone=format_time_in_zone,
         span=format_duration,
         number=format_number,
         clip=truncate_to_one_line,

@@ -83,6 +83,20 @@ def test_missed_day_is_sent_once(console):
     assert client.post("/schedules/nightly/backfill", json={"from": "monday"}).status_code == 400
 
 
+def test_schedule_lists_its_runs_for_missed_days_and_no_future_skip(console):
+    nightly = Schedule(task="shop.import_row", cron="0 3 * * *", timezone="Asia/Tokyo", args=({},))
+    client, day = console(schedules={"nightly": nightly}), f"{datetime.now(UTC) - timedelta(days=3):%Y-%m-%d}"
+    sent = client.post("/schedules/nightly/backfill", json={"from": day}).json()["data"]["occurrences"][0]
+    page = client.get("/schedules/nightly", headers={"accept": "application/json"}).json()
+    assert (page["schedule"]["task_id"], page["schedule"]["state"]) == (sent["task_id"], "new")
+    assert ">never<" not in client.get("/schedules").text
+
+    client.post("/schedules/nightly/skip", json={})
+    page = client.get("/schedules/nightly", headers={"accept": "application/json"}).json()
+    assert [(it["slot"], it["task_id"]) for it in page["past"]] == [(sent["slot"], sent["task_id"])]
+    assert re.search(r"The next run is at \S+ 03:00:00 JST", client.get("/schedules/nightly").text)
+
+
 @pytest.mark.parametrize("scheduler", [None, "redbeat.RedBeatScheduler"])
 def test_pages_offer_only_what_works_with_another_scheduler(console, scheduler):
     nightly = Schedule(task="shop.import_row", cron="0 3 * * *")

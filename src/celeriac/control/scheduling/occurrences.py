@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from datetime import date, datetime, time, timedelta, tzinfo
+from datetime import date, datetime, time, tzinfo
 from functools import cache
 from itertools import islice, takewhile
 from typing import NamedTuple
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.history import History, lifecycle_state
+from celeriac.control.scheduling.manual_runs import BACKFILL_TTL, ManualRuns
 from celeriac.coordination import ABSENT, Coordination
 from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import ScheduleError
@@ -40,8 +41,6 @@ _MAY_BE_DONE = ("succeeded", "unknown", "replayed")
 _MAX_BACKFILL, _MAX_PENDING = 1000, 100_000
 #: How many of a task's newest dead letters are searched for the runs of an occurrence.
 _MAX_LETTERS = 10_000
-#: How long the task id of a backfilled occurrence is remembered.
-_BACKFILL_TTL = timedelta(days=90)
 
 
 class Occurrence(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +80,7 @@ def read_latest_backfill(store: Coordination, project: str, name: str, slot: flo
 def record_latest_backfill(store: Coordination, project: str, name: str, slot: float, task_id: str) -> None:
     """Record a task that has been sent for an occurrence by other means as its latest backfill."""
     key = backfill_key(project, ScheduleLedger(store, project).task_id(name, slot))
-    overwrite_document(store, key, task_id.encode(), _BACKFILL_TTL)
+    overwrite_document(store, key, task_id.encode(), BACKFILL_TTL)
 
 
 class DeadRun(NamedTuple):
@@ -158,9 +157,12 @@ class OccurrenceRuns:
         self._records.close()
         self._history.close()
 
-    def recent(self) -> list[Occurrence]:
-        """Return the occurrences that the ledger remembers, newest first."""
-        return self._look_up(sorted(dict(self._entry.recent), reverse=True), {})
+    def recent(self, now: float) -> list[Occurrence]:
+        """Return the past occurrences that the ledger remembers or a backfill has recently sent, newest first."""
+        (manual,) = ManualRuns(self._store, self._plan.name).read([self._declared.name])
+        handled = {slot for slot, outcome in self._entry.recent if outcome != "skipped" or slot <= now}
+        backfilled = {run.slot for run in manual if run.slot is not None}
+        return self._look_up(sorted(handled | backfilled, reverse=True), {})
 
     def plan_backfill(self, start: str, end: str, now: float, *, again: bool) -> list[Occurrence]:
         """Return the past occurrences of a range, and select those to send. See `ScheduleService.backfill`."""
@@ -210,7 +212,7 @@ class OccurrenceRuns:
         """Record and return the id for another run of an occurrence. An earlier id may be revoked or have a result."""
         task_id = str(uuid4())
         if not self._store.compare_and_swap(
-            self._key(slot), self._versions[slot], task_id.encode(), _BACKFILL_TTL
+            self._key(slot), self._versions[slot], task_id.encode(), BACKFILL_TTL
         ):
             raise conflict_error(self._declared.name)
         return task_id
