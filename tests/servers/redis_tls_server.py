@@ -62,7 +62,7 @@ def running_tls_redis(folder: Path, *, asks_for_certificates: bool = False) -> I
     """
     program = _program("redis-server")
     key, certificate = folder / "key.pem", folder / "certificate.pem"
-    _make_certificate(key, certificate)
+    make_certificate(key, certificate)
     port, log = free_port(), folder / "redis.log"
     config = folder / "redis.conf"
     asks = "yes" if asks_for_certificates else "no"
@@ -89,7 +89,7 @@ def _program(name: str) -> str:
     return found
 
 
-def _make_certificate(key: Path, certificate: Path) -> None:
+def make_certificate(key: Path, certificate: Path) -> None:
     command = [
         _program("openssl"),
         "req",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import sqlite3
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,6 +27,7 @@ from celeriac.connections import sqlite
 from celeriac.connections.wal import WriteAheadLog
 from celeriac.errors import ResultsCorrupt, ResultsError, ResultsUnavailable
 from celeriac.system.forks import ProcessLocal, no_fork
+from celeriac.system.thread_locals import PrivateLocal
 
 #: Identifies a results file ("CelR" in ASCII).
 APPLICATION_ID = 0x43656C52
@@ -68,7 +68,7 @@ class SQLiteResultsDatabase:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.step = sqlite.AdaptiveBatchSize(_DELETE_BATCH_S, _MAX_DELETE_ROWS)
-        self._threads = ProcessLocal(threading.local)
+        self._threads = ProcessLocal(PrivateLocal)
 
     def connection(self) -> sqlite.Connection:
         """Return this thread's connection."""

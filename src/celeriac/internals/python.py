@@ -8,7 +8,13 @@ import threading
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["cached_property", "restart_listener", "thread_of_listener", "would_lose_cancellation"]
+__all__ = [
+    "cached_property",
+    "restart_listener",
+    "suspended_frames",
+    "thread_of_listener",
+    "would_lose_cancellation",
+]
 
 if TYPE_CHECKING:
     from functools import cached_property
@@ -38,29 +44,30 @@ else:
             return vars(instance).setdefault(self.attrname, value)
 
 
-def would_lose_cancellation(coroutine: object) -> bool:
-    """Return whether a suspended coroutine waits in a library that would not pass on a `CancelledError` as it is.
+def would_lose_cancellation(frame: FrameType) -> bool:
+    """Return whether the innermost frame of a coroutine is in a library that would not pass on a `CancelledError`.
 
     asgiref raises a new one. Before Python 3.12, `wait_for` drops it if its future has just finished.
     """
-    frame = _innermost_frame(coroutine)
-    if frame is None:
-        return False
     module = frame.f_globals.get("__name__")
     if module == "asyncio.tasks" and frame.f_code.co_name == "wait_for" and "waiter" in frame.f_locals:
         return bool(frame.f_locals["fut"].done())
     return module == "asgiref.sync"
 
 
-def _innermost_frame(awaited: object) -> FrameType | None:
-    frame = None
+def suspended_frames(awaited: object) -> list[FrameType]:
+    """Return the frames of a suspended coroutine and of what it awaits, outermost first."""
+    frames = []
     while True:
         if isinstance(awaited, CoroutineType):
-            frame, awaited = awaited.cr_frame, awaited.cr_await
+            frames.append(awaited.cr_frame)
+            awaited = awaited.cr_await
         elif isinstance(awaited, AsyncGeneratorType):
-            frame, awaited = awaited.ag_frame, awaited.ag_await
+            frames.append(awaited.ag_frame)
+            awaited = awaited.ag_await
         elif isinstance(awaited, GeneratorType):
-            frame, awaited = awaited.gi_frame, awaited.gi_yieldfrom
+            frames.append(awaited.gi_frame)
+            awaited = awaited.gi_yieldfrom
         elif type(awaited).__name__ in (
             "async_generator_asend",
             "async_generator_athrow",
@@ -69,7 +76,7 @@ def _innermost_frame(awaited: object) -> FrameType | None:
             # No attribute leads from these to what they run.
             awaited = gc.get_referents(awaited)[0]
         else:
-            return frame
+            return [frame for frame in frames if frame is not None]
 
 
 def thread_of_listener(listener: Any) -> threading.Thread | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import sys
 from types import FrameType
 
@@ -25,6 +26,11 @@ def thread_stacks() -> dict[int, list[FrameType]]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+def own_stack() -> list[FrameType]:
+    """Return the frames that lead to the caller, innermost first. In a signal handler, they include the interrupted."""
+    return _stack_of(inspect.currentframe())[2:]
 
 
 def _stack_of(frame: FrameType | None) -> list[FrameType]:

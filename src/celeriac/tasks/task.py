@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any, ClassVar, cast
 
 import celery
-from celery.exceptions import SoftTimeLimitExceeded
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.readable import readable_value
@@ -15,9 +13,7 @@ from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
 from celeriac.steps.journals.stored_errors import is_final
 from celeriac.steps.runs.run import forgiven_retries
-from celeriac.system.pool_process import SLOT
 from celeriac.system.progress_marks import mark_progress
-from celeriac.system.threads import is_main_thread
 from celeriac.tasks.awaited_sends import warn_if_awaited
 from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
@@ -127,27 +123,8 @@ class Task(celery.Task):
             stock: Any = super(Task, self)
             return stock.apply_async(args, kwargs, task_id, producer, link, link_error, shadow, **options)
 
-        soft_limits = SLOT.soft_limits_raised
-        try:
-            if is_plain_call(self.policy, options, task_id):
-                return send(args, kwargs, options)
-            return send_with_policy(
-                cast("BoundTask", self),
-                send,
-                args,
-                kwargs,
-                options,
-                task_id,
-                has_links=bool(link or link_error),
-            )
-        finally:
-            if SLOT.soft_limits_raised != soft_limits:
-                _restore_soft_limit()
-
-
-def _restore_soft_limit() -> None:
-    """Raise the soft time limit that has arrived during a send, if a library has caught it or wrapped it."""
-    error = sys.exception()
-    is_lost = isinstance(error, Exception | None) and not isinstance(error, SoftTimeLimitExceeded)
-    if is_lost and is_main_thread():
-        raise SoftTimeLimitExceeded
+        if is_plain_call(self.policy, options, task_id):
+            return send(args, kwargs, options)
+        return send_with_policy(
+            cast("BoundTask", self), send, args, kwargs, options, task_id, has_links=bool(link or link_error)
+        )

@@ -29,7 +29,7 @@ def read_tenant():
 
 @shared_task
 async def tenants(name):
-    return await asyncio.gather(*(sync_to_async(read_tenant)() for _ in range(3)))
+    return [*await asyncio.gather(*(sync_to_async(read_tenant)() for _ in range(3))), current.tenant]
 
 class Atomic(Task):
     def __call__(self, *args, **kwargs):
@@ -63,5 +63,4 @@ def test_queries_have_the_tasks_thread_and_transaction(project, executor):
     site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web").wait_for_log(" ready.")
     seen, rows = site.ask(ASK)
     assert rows == ["done"]
-    if executor != "asyncio":  # Its tasks share a thread.
-        assert seen == [["north"] * 3, ["south"] * 3]
+    assert seen == [["north"] * 4, ["south"] * 4]

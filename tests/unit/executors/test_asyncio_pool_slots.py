@@ -54,12 +54,12 @@ def test_a_slot_that_was_added_runs_a_plain_function_beside_the_first(pool: Task
     assert eventually(lambda: sorted(met) == [0, 1], within=30)
 
 
-def test_a_coroutine_that_a_decorator_makes_of_a_function_runs_on_the_loop(pool: TaskPool) -> None:
+def test_a_coroutine_that_a_decorator_makes_of_a_function_runs_as_a_coroutine(pool: TaskPool) -> None:
     threads: dict[str, str] = {}
     for name in ("around", "plain"):
         pool.apply_async(lambda name: threads.update({name: threading.current_thread().name}), (name,))
     eventually(lambda: len(threads) == 2, within=30)
-    assert threads["around"] == "asyncio-pool", "the loop's own thread"
+    assert threads["around"] == "asyncio-task", "a coroutine's thread, in which its decorator may keep state"
     assert threads["plain"].startswith("asyncio-pool_"), "a thread beside it"
 
 

@@ -9,6 +9,8 @@ The tracer's own work, such as signals and storing results, blocks the loop brie
 running loop, so Django's synchronous ORM and `asyncio.run` work there. Each greenlet has its own `current_task`,
 `self.request` and context variables.
 
+A task around which the application runs code of its own gets a thread instead of a greenlet (`task_threads`).
+
 Time limits and revocations raise an exception at the coroutine's current `await`. Code that never awaits cannot be
 interrupted, and blocks all other coroutines.
 """

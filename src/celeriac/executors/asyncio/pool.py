@@ -16,7 +16,9 @@ from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
 
 from celeriac.executors.asyncio.job import AsyncioPoolJob
+from celeriac.executors.asyncio.task_threads import may_have_thread_context
 from celeriac.tasks.coroutines import is_async_function
+from celeriac.tasks.event_loops import create_stepped_task
 
 #: The maximum number of threads for synchronous tasks.
 _MAX_THREADS = 32
@@ -84,7 +86,10 @@ class TaskPool(BasePool):
         callbacks = {name: options.get(name) for name in names}
         limits = {name: options.get(name) or default for name, default in self._time_limits.items()}
         job = AsyncioPoolJob(target, args, kwargs, **callbacks, **limits)
-        job.is_coroutine = self._is_async_task(args)
+        # The tracer's first argument is the task name.
+        task = self.app.tasks.get(args[0]) if self.app is not None and args else None
+        job.is_coroutine = task is not None and is_async_function(task.run)
+        job.needs_own_thread = job.is_coroutine and may_have_thread_context(task)
         with self._lock:
             self._waiting.append(job)
         self._start_queued_jobs()
@@ -103,11 +108,6 @@ class TaskPool(BasePool):
     def shrink(self, n: int = 1) -> None:
         """Lower the concurrency limit by `n`, without affecting running tasks."""
         self.limit = max(self.limit - n, 1)
-
-    def _is_async_task(self, args: Any) -> bool:
-        """Return whether the task is an `async def`. The tracer's first argument is the task name."""
-        task = self.app.tasks.get(args[0]) if self.app is not None and args else None
-        return task is not None and is_async_function(task.run)
 
     def _start_queued_jobs(self) -> None:
         """Start queued jobs while slots are free. Any thread may call this."""
@@ -136,6 +136,10 @@ class TaskPool(BasePool):
             return job
 
     def _start_job_on_loop(self, job: AsyncioPoolJob) -> None:
+        if job.needs_own_thread and self._loop.get_task_factory() is None:
+            self._loop.set_task_factory(create_stepped_task)
+            # Debug mode rejects calls from other threads, even while the loop's own thread is waiting for them.
+            self._loop.set_debug(False)
         task = self._loop.create_task(job.run())
         task.add_done_callback(
             lambda done: self._on_job_done(job, None if done.cancelled() else done.exception(), done)
