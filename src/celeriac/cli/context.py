@@ -16,6 +16,7 @@ import click
 
 from celeriac.errors import AppError, CeleriacError, CommandError, redacted
 from celeriac.internals.python import cached_property
+from celeriac.system.isolation import current_isolation
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -117,10 +118,16 @@ class Project:
         return select_broker(self.declared_plan, hold=hold, try_url=self._probe_broker)
 
     def _resolve_broker(self, read_urls: Callable[[], AppUrls | None], *, hold: bool) -> Plan:
+        from msgspec.structs import replace
+
         from celeriac.plan.app_urls import apply_app_urls
         from celeriac.plan.effective import register_celery_settings_source
 
         declared = self.declared_plan
+        isolated = current_isolation().relocate(declared)
+        if isolated is not declared:
+            # The project's modules are still in its own directory.
+            return replace(isolated, folder=declared.folder)
         if declared.app is None:
             return self.select_listed_broker(hold=hold)
         try:
