@@ -248,6 +248,17 @@ def describe_task_on_worker(name: str, worker: str, *, is_running: bool) -> Verd
     return "fetched", f"{name} is reserved by {worker} and has not started yet.", None
 
 
+def describe_acknowledged_task(name: str, worker: str, *, is_orphan: bool) -> VerdictText:
+    """Describe a task without `acks_late` that has started. The process of an orphan has died."""
+    if not is_orphan:
+        return describe_task_on_worker(name, worker, is_running=True)
+    return (
+        "lost-sight",
+        f"{name} was running on {worker}, whose process has died or stopped responding. It will not run again.",
+        "make sure that a worker of the plan is running, which turns it into a dead letter",
+    )
+
+
 def describe_dead_task(letter: Letter) -> VerdictText:
     """Describe why a task became a dead letter."""
     name = letter.task or "The task"
