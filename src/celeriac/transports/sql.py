@@ -128,10 +128,12 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
         after_id: int | None = None
         first_rows: set[Sequence[Any]] = set()
         count = _ROWS_PER_SEARCH
+        # Sending very many ids with every page would cost their number times the length of the queues.
+        narrowing = choice._replace(ids=None) if len(choice.ids or ()) > _ROWS_PER_SEARCH else choice
         while count == _ROWS_PER_SEARCH:
             meter.check()
             (_, last_id, _, _, count), *rows = self._search_waiting_tasks(
-                queues, choice, waiting, after_id, _ROWS_PER_SEARCH
+                queues, narrowing, waiting, after_id, _ROWS_PER_SEARCH
             )
             ids = [row[1] for row in rows if row not in first_rows and choice.matches(*row[2:])]
             meter.add_page(int(count) - len(ids))

@@ -96,11 +96,7 @@ class BlockedTaskStore(BlockedTasks):
 
     def find(self, task_id: str) -> PendingTask | None:  # noqa: PLR0911
         """Return a blocked task with its reason, its position and the holders of the permits that it needs."""
-        found = (
-            self._find_task_and_queue_position(task_id, self._released_tasks_not_yet_published)
-            if self._coordination_store_exists()
-            else None
-        )
+        found = self._find_task_and_queue_position(task_id) if self._coordination_store_exists() else None
         if found is None:
             return None
         task, position = found

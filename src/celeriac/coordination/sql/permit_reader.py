@@ -20,6 +20,7 @@ from celeriac.coordination.permits import (
     ParkedMessage,
     PermitHolder,
     summarize_parked_positions,
+    task_id_of_ticket,
 )
 from celeriac.coordination.sql.access import DatabaseAccessors
 from celeriac.coordination.sql.parked import (
@@ -161,9 +162,7 @@ class SqlPermitReader:
         return int(self._fetch_rows(select(func.count()).select_from(limits))[0][0])
 
     def find_parked_task(self, task_id: str) -> tuple[ParkedMessage, int] | None:
-        # An alias has a suffix of hexadecimal digits, so it is in this range under every collation.
-        alias = task_id + ALIAS_SEPARATOR
-        is_alias = _row.who.between(alias, alias + "g") & _starts_with_condition(_row.who, alias)
+        is_alias = _may_be_alias(task_id) & _starts_with_condition(_row.who, task_id + ALIAS_SEPARATOR)
         query = STORED.add_columns(_row.place).where(IS_PARKED)
         with self._database.reading() as connection:
             found = (
@@ -176,6 +175,18 @@ class SqlPermitReader:
             is_ahead = (_row.place < place) | ((_row.place == place) & (_row.who < ticket))
             ahead = select(func.count()).where(_row.limit_name == limit, PARKED, is_ahead)
             return ParkedMessage(limit, ticket, bytes(message)), connection.execute(ahead).scalar_one()
+
+    def find_parked_tasks(self, task_ids: Sequence[str]) -> list[ParkedMessage]:
+        found: dict[str, ParkedMessage] = {}
+        for chunk in split_into_chunks(task_ids, _MESSAGES_PER_READ):
+            for stored in parse_parked_messages(self._fetch_rows(_parked_with_tickets(STORED, chunk))):
+                found[stored.ticket] = stored
+            if missing := {task_id for task_id in chunk if task_id not in found}:
+                aliases = STORED.where(or_(*map(_may_be_alias, missing)), func.coalesce(IS_PARKED, False))
+                for stored in parse_parked_messages(self._fetch_rows(aliases)):
+                    if (task_id := task_id_of_ticket(stored.ticket)) in missing:
+                        found[task_id] = stored
+        return [found[task_id] for task_id in task_ids if task_id in found]
 
     def first_parked_messages(self, limit: str, count: int) -> list[ParkedMessage]:
         return parse_parked_messages(self._fetch_rows(FIRST_PARKED.params(name=limit, count=count)))
@@ -303,6 +314,12 @@ class SqlPermitReader:
 def _parked_with_tickets(query: Select[Any], tickets: Sequence[str]) -> Select[Any]:
     # The bare condition would let the database choose an index of all parked tasks.
     return query.where(_row.who.in_(tickets), func.coalesce(IS_PARKED, False))
+
+
+def _may_be_alias(task_id: str) -> ColumnElement[bool]:
+    # An alias has a suffix of hexadecimal digits, so it is in this range under every collation.
+    alias = task_id + ALIAS_SEPARATOR
+    return _row.who.between(alias, alias + "g")
 
 
 def _to_holder(row: ActiveRow, now: float) -> PermitHolder:
