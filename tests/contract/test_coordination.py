@@ -17,6 +17,7 @@ import pytest
 
 from celeriac.coordination import (
     ABSENT,
+    ANY_VERSION,
     ConditionalWrite,
     Coordination,
     RateSpec,
@@ -202,6 +203,14 @@ def test_swap_requires_the_current_version(store: Coordination, name: str) -> No
     assert second is not None
     assert second.value == b"\x00\xff two"
     assert second.version not in (first.version, ABSENT)
+
+
+def test_any_version_creates_or_replaces_a_document(store: Coordination, name: str) -> None:
+    first = store.compare_and_swap(name, ANY_VERSION, b"one")
+    second = store.compare_and_swap(name, ANY_VERSION, b"two")
+    assert first != ABSENT
+    assert not store.compare_and_swap(name, first, b"three")
+    assert store.load_document(name) == (b"two", second)
 
 
 def test_missing_document_cannot_be_updated(store: Coordination, name: str) -> None:

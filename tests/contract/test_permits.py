@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
 from celeriac.coordination.permits import (
+    NO_RUN,
     ConcurrencyPermitRequest,
     ParkedMessage,
     ParkTaskRequest,
@@ -96,6 +97,20 @@ def test_only_as_many_are_published_as_may_run(queue: Queue) -> None:
     assert queue.acquire("a")
     assert queue.permits.running_and_reserved_tickets(queue.name) == [queue.ticket("a")]
     assert queue.release("a") == [queue.stored("b")]
+
+
+def test_a_release_without_a_run_removes_only_a_reservation(queue: Queue) -> None:
+    def release_reservation(task: str) -> list[ParkedMessage]:
+        return queue.permits.release(Permit(queue.name, queue.ticket(task), NO_RUN))
+
+    assert queue.acquire("a")
+    queue.park("bc")
+    assert release_reservation("a") == release_reservation("b") == []
+    assert queue.read_limit_usage() == (1, 0, 2)
+    assert queue.release("a", reserve_for=LONG) == []
+    assert release_reservation("a") == [queue.stored("b")]
+    assert release_reservation("b") == []
+    assert queue.read_limit_usage() == (0, 1, 1)
 
 
 def test_a_refused_reservation_stores_nothing(queue: Queue) -> None:

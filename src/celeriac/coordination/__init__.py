@@ -9,12 +9,20 @@ from pathlib import Path
 
 from celeriac.connections import REDIS_SCHEMES, SQL_SCHEMES
 from celeriac.coordination.document_reader import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
-from celeriac.coordination.protocol import ABSENT, ConditionalWrite, Coordination, LeaseTerm, VersionedValue
+from celeriac.coordination.protocol import (
+    ABSENT,
+    ANY_VERSION,
+    ConditionalWrite,
+    Coordination,
+    LeaseTerm,
+    VersionedValue,
+)
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
 
 __all__ = [
     "ABSENT",
+    "ANY_VERSION",
     "ConditionalWrite",
     "Coordination",
     "DocumentReader",

@@ -165,7 +165,7 @@ class PermitAdmission:
             origin = earlier.run
         else:
             position = self._turns.take(request, had_turn=earlier is not None)
-        self._locked[request.limit].add(
+        self._locked[request.limit].add_last(
             sql.PARK, ticket=request.ticket, origin=origin, position=position, message=message, group=group
         )
         self._rows[request.limit, request.ticket] = _TicketRow(True, origin, position, group, message)

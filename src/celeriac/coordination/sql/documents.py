@@ -7,17 +7,26 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
 
-from celeriac.coordination.protocol import ABSENT, ConditionalWrite, VersionedValue, random_document_version
+from celeriac.coordination.protocol import (
+    ABSENT,
+    ANY_VERSION,
+    ConditionalWrite,
+    VersionedValue,
+    random_document_version,
+)
 from celeriac.coordination.sql.transaction import Reply, Transaction
 
 #: Each key is a parameter, and SQLite allows 32,766 parameters in a statement.
 _KEYS_PER_READ = 4096
 
-_CREATE_DOCUMENT = """
+_UPSERT = """
 INSERT INTO celeriac_documents (key, value, version, lapses_at) VALUES (:key, :value, :new_version, :now + :ttl_s)
 ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = excluded.version, lapses_at = excluded.lapses_at
-WHERE celeriac_documents.lapses_at <= :now RETURNING version
 """
+_WRITES_WITHOUT_VERSION = {
+    ABSENT: f"{_UPSERT} WHERE celeriac_documents.lapses_at <= :now RETURNING version",
+    ANY_VERSION: f"{_UPSERT} RETURNING version",
+}
 _REPLACE_DOCUMENT = """
 UPDATE celeriac_documents SET value = :value, version = :new_version, lapses_at = :now + :ttl_s
 WHERE key = :key AND version = :version AND (lapses_at IS NULL OR lapses_at > :now) RETURNING version
@@ -47,7 +56,7 @@ def write_documents(
     ttl_s = None if ttl is None else ttl.total_seconds()
     replies: dict[int, Reply] = {}
     for index, change in sorted(enumerate(changes), key=lambda item: item[1].key):
-        statement = _CREATE_DOCUMENT if change.version == ABSENT else _REPLACE_DOCUMENT
+        statement = _WRITES_WITHOUT_VERSION.get(change.version, _REPLACE_DOCUMENT)
         replies[index] = transaction.add(
             statement, **change._asdict(), new_version=random_document_version(), ttl_s=ttl_s
         )

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 
 from celeriac.coordination.permits import (
+    NO_RUN,
     ORDERED_RUN,
     AcquirePermitResult,
     ConcurrencyPermitRequest,
@@ -23,8 +24,7 @@ def lock_limits(transaction: Transaction, capacities: Mapping[str, int | None]) 
     """Lock limits in order of their names, and create the missing ones. A capacity of None keeps the stored one."""
     names = sorted(capacities)
     for name in names:
-        transaction.add(sql.LOCK, limit=name, capacity=capacities[name])
-    transaction.read_clock()
+        transaction.lock(sql.LOCK, limit=name, capacity=capacities[name])
     return {name: LockedLimit(transaction, name) for name in names}
 
 
@@ -34,13 +34,25 @@ class LockedLimit:
     def __init__(self, transaction: Transaction, name: str) -> None:
         self._transaction = transaction
         self.name = name
+        #: Whether its latest statement may have left it without any task.
+        self._may_be_unused = True
 
     def add(self, statement: str, **values: object) -> Reply:
         """Add a statement about this limit to the transaction."""
+        self._may_be_unused = True
         return self._transaction.add(statement, limit=self.name, **values)
 
+    def add_last(self, statement: str, **values: object) -> None:
+        """Add a statement after which the limit is either in use or deleted."""
+        self.add(statement, **values)
+        self._may_be_unused = False
+
+    def delete_if_unused(self) -> None:
+        if self._may_be_unused:
+            self.add_last(sql.DELETE_IF_UNUSED)
+
     def reserve(self, ticket: str, ttl: timedelta, mark: str | None = None) -> None:
-        self.add(sql.RESERVE, ticket=ticket, mark=mark, ttl_s=ttl.total_seconds())
+        self.add_last(sql.RESERVE, ticket=ticket, mark=mark, ttl_s=ttl.total_seconds())
 
     def remove_reservation(self, ticket: str, place: int | None) -> None:
         self.add(sql.DELETE_RESERVATION, ticket=ticket, place=_as_in_message(place))
@@ -58,19 +70,16 @@ class LockedLimit:
             "dead_run": dead_run,
             "is_ordered": run.endswith(ORDERED_RUN),
         }
-        self._expire_leases()
-        read_rival = self.add(sql.READ_RIVAL, **values)
-        read_grant = self.add(sql.GRANT_IF_NEXT, **values, **_lease(ttl))
+        self.add(sql.EXPIRE_LEASES)
+        read_rows = self.add(sql.ACQUIRE, **values, **_lease(ttl))
         if dead_run:
             self.add(sql.DELETE_DEAD_PERMIT_IF_FULL, **values)
-        self.add(sql.DELETE_RESERVATION_IF_RUNNING, **values)
-        # A reservation that is left belongs to a task that has found no free permit.
-        self.add(sql.MAKE_RESERVATION_PROVISIONAL, **values)
-        self.add(sql.SWEEP_IF_GRANTED, **values, delay_s=ttl.total_seconds())
+        self.add_last(sql.AFTER_ACQUIRING, **values, delay_s=ttl.total_seconds())
 
         def read_result() -> AcquirePermitResult:
-            permit = next((Permit(self.name, ticket, run) for (ticket,) in read_grant()), None)
-            rival = next((other for (other,) in read_rival()), "")
+            rows = read_rows()
+            permit = next((Permit(self.name, ticket, run) for is_grant, ticket in rows if is_grant), None)
+            rival = next((other for is_grant, other in rows if not is_grant), "")
             return AcquirePermitResult(permit, rival)
 
         return read_result
@@ -80,6 +89,9 @@ class LockedLimit:
         return self.add(sql.RENEW, ticket=permit.ticket, run=permit.run, **_lease(ttl))
 
     def release(self, permit: Permit, reserve_for: timedelta) -> None:
+        if permit.run == NO_RUN:
+            self.remove_reservation(permit.ticket, None)
+            return
         if reserve_for:
             self.add(
                 sql.RESERVE_IF_HELD, ticket=permit.ticket, run=permit.run, ttl_s=reserve_for.total_seconds()
@@ -88,29 +100,20 @@ class LockedLimit:
 
     def start_handoffs(self, *, expire: bool = False) -> ReadHandoffs:
         """Free the permits that have expired, and then do the same as `continue_handoffs`."""
-        self._expire_leases()
+        self.add(sql.EXPIRE_LEASES)
         self.add(sql.DELETE_EXPIRED_RESERVATIONS, expire=expire)
         return self.continue_handoffs()
 
     def continue_handoffs(self) -> ReadHandoffs:
         """Repeat the overdue hand-offs, start one for each free permit, and schedule the next sweep."""
-        # This comes first, because it counts the overdue hand-offs to leave room for them.
-        read_started = self.add(sql.START_HANDOFFS)
-        read_overdue = self.add(sql.READ_OVERDUE_HANDOFFS)
-        self.add(sql.RESTART_OVERDUE_HANDOFFS)
-        self.add(sql.SWEEP_AT_NEXT_EXPIRY)
+        read_rows = self.add(sql.CONTINUE_HANDOFFS)
+        self.add_last(sql.SWEEP_OR_DELETE)
 
         def read_handoffs() -> list[ParkedMessage]:
-            started = [(ticket, message) for _, ticket, message in sorted(read_started())]
-            rows = [*read_overdue(), *started]
-            return [ParkedMessage(self.name, ticket, bytes(message)) for ticket, message in rows]
+            rows = sorted(read_rows())
+            return [ParkedMessage(self.name, ticket, bytes(message)) for _, _, ticket, message in rows]
 
         return read_handoffs
-
-    def _expire_leases(self) -> None:
-        self.add(sql.RESERVE_FOR_LOST_ORDERED_RUNS)
-        self.add(sql.DELETE_LOST_LEASES)
-        self.add(sql.START_GRACE_PERIODS)
 
 
 def _lease(ttl: timedelta) -> dict[str, float]:

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from itertools import count
 from typing import Any
 from uuid import uuid4
 
@@ -32,10 +31,12 @@ from celeriac.connections.postgres_engine import SessionAndSchema, borrow_sessio
 from celeriac.connections.sampling import INDEX_SETTINGS
 from celeriac.coordination.sql.stalls import mark_as_own
 from celeriac.coordination.sql.tables import WRITE_TIMEOUTS
-from celeriac.coordination.sql.transaction import Reply, late_request_error
+from celeriac.coordination.sql.transaction import PART_SEPARATOR, Reply, late_request_error
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 _PARAMETER = re.compile(r"(?<!:):(\w+)")
+#: A statement of a permit queue can use each of these a dozen times.
+_TEXT_PARAMETERS = ("limit", "ticket", "run", "dead_run")
 _NOW = "current_setting('celeriac.now')::float8"
 _CLOCK = "date_part('epoch', clock_timestamp())"
 _SET_NOW = f"set_config('celeriac.now', {_CLOCK}::text, true)"
@@ -47,9 +48,14 @@ _FAIL_IF_LATE = f"SELECT (CASE WHEN {_CLOCK} > $1 THEN '{_LATE}' END)::int"
 _BUFFERED_BYTES = 64 * 1024
 #: The statements are prepared. With these settings, their plans depend neither on statistics nor on parameters.
 _PLANNER_SETTINGS = {**INDEX_SETTINGS, "plan_cache_mode": "force_generic_plan"}
+_APPLY_CONSTANTS = ", ".join(
+    f"set_config('{name}', '{value}', true)" for name, value in (WRITE_TIMEOUTS | _PLANNER_SETTINGS).items()
+)
 _SKIP_DISK = {"synchronous_commit": "off"}
 #: A commit waits only if its transaction has written. Whoever locks a limit has the privileges for these statements.
-_INSERT_FILLER = "INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, 0, 'infinity')"
+_INSERT_FILLER = f"""
+INSERT INTO celeriac_limits (name, most, look_at) VALUES (:name, 0, 'infinity') RETURNING {_APPLY_CONSTANTS}
+"""  # noqa: S608 - composed of constants
 _DELETE_FILLER = "DELETE FROM celeriac_limits WHERE name = :name"
 
 
@@ -79,6 +85,9 @@ class PipelinedTransaction:
         index = self._append(mark_as_own(statement), values)
         self._translators[index] = translate
         return lambda: self._session.load_value(self._result(index))
+
+    def lock(self, statement: str, **values: object) -> None:
+        self.add(f"{statement} RETURNING {_SET_NOW}", **values)
 
     def read_clock(self) -> Callable[[], float]:
         reply = self.add(f"SELECT {_SET_NOW}")
@@ -116,7 +125,8 @@ class PipelinedTransaction:
         """Commit without waiting for the disk, and begin the transaction whose commit waits instead."""
         # Between unchained transactions, a pooler could switch to a server that has lost the first one in a crash.
         self._commit_index = self._append("COMMIT AND CHAIN", ())
-        self._add_settings(self._settings)
+        if self._settings:
+            self._add_settings(self._settings)
         name = uuid4().hex
         self.add(_INSERT_FILLER, name=name)
         self.add(_DELETE_FILLER, name=name)
@@ -229,16 +239,39 @@ def _pooler_settings(session: AutocommitConnection, schema: str | None) -> dict[
 @cache
 def _apply_settings(*parameters: str) -> str:
     """Return a transaction's first query. It applies the constant settings, and those that are its parameters."""
-    constants = WRITE_TIMEOUTS | _PLANNER_SETTINGS
-    calls = [f"set_config('{name}', '{value}', true)" for name, value in constants.items()]
-    calls += (f"set_config('{name}', :{name}, true)" for name in parameters)
-    return f"SELECT {', '.join(calls)}, {_SET_NOW}"
+    calls = [f"set_config('{name}', :{name}, true)" for name in parameters]
+    return f"SELECT {', '.join([_APPLY_CONSTANTS, *calls, _SET_NOW])}"
+
+
+def _join_parts(statement: str) -> str:
+    """Turn the parts of a statement from `together` into the clauses of one WITH query."""
+    if PART_SEPARATOR not in statement:
+        return statement
+    clauses = []
+    replies = []
+    for number, part in enumerate(statement.split(PART_SEPARATOR)):
+        clauses.append(f"part_{number} AS ({part})")
+        if part.lstrip().startswith("SELECT") or "RETURNING" in part:
+            replies.append(f"TABLE part_{number}")
+    return f"WITH {', '.join(clauses)} {' UNION ALL '.join(replies) or 'SELECT WHERE false'}"
 
 
 @cache
 def _number_parameters(statement: str, now: str = _NOW) -> tuple[str, list[str]]:
-    """Give each use of a parameter its own number, because the server infers one type for each number."""
-    statement = re.sub(r":now\b", now, statement)
-    numbers = count(1)
-    numbered = _PARAMETER.sub(lambda _: f"${next(numbers)}", statement)
-    return mark_as_own(numbered), _PARAMETER.findall(statement)
+    """Return a statement with numbered parameters, and their names.
+
+    The server infers one type for each number, so only the uses of a parameter whose type is known can share one.
+    """
+    names: list[str] = []
+
+    def number(match: re.Match[str]) -> str:
+        name = match[1]
+        if name not in _TEXT_PARAMETERS:
+            names.append(name)
+            return f"${len(names)}"
+        if name not in names:
+            names.append(name)
+        return f"${names.index(name) + 1}::text"
+
+    statement = re.sub(r":now\b", now, _join_parts(statement))
+    return mark_as_own(_PARAMETER.sub(number, statement)), names

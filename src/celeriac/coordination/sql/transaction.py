@@ -5,7 +5,7 @@ after the commit is therefore one request, and holds no lock while anything trav
 reads their replies and then adds its writes holds its locks for one round trip. SQLite runs each statement at once.
 
 Both databases run the same statements, which are written for PostgreSQL with parameters such as `:name`. `:now` is the
-store's time at the start of the transaction, or at its last `read_clock`.
+store's time at the start of the transaction, or at its last `lock` or `read_clock`.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ from celeriac.errors import CoordinationUnavailable
 #: Returns a statement's rows, and waits for them if necessary.
 Reply = Callable[[], list[tuple[Any, ...]]]
 
+#: Separates the parts of a statement that `together` has built.
+PART_SEPARATOR = ";"
+
 _SQLITE_SPELLINGS = {
     r"ctid = ANY\(ARRAY\(": "(rowid IN (",
     r"\bctid\b": "rowid",
@@ -34,11 +37,23 @@ _SQLITE_SPELLINGS = {
 }
 
 
+def together(*statements: str) -> str:
+    """Join statements into one, whose reply has the rows of them all, in any order.
+
+    PostgreSQL runs them as one statement, and SQLite one after another. So none may depend on the changes of another,
+    no two may change the same row, and those that return rows must have the same columns.
+    """
+    return PART_SEPARATOR.join(statements)
+
+
 class Transaction(Protocol):
     """Runs statements in the order in which they are added. A failure is raised at the commit, or earlier."""
 
     def add(self, statement: str, **values: object) -> Reply:
         """Add a statement. Values for which it has no parameter are ignored."""
+
+    def lock(self, statement: str, **values: object) -> None:
+        """Add a write that locks one row, and update `:now` once it has the lock."""
 
     def read_clock(self) -> Callable[[], float]:
         """Update `:now`, as is necessary after waiting for a lock. The returned function gives that time."""
@@ -56,11 +71,16 @@ class SqliteTransaction:
 
     def add(self, statement: str, **values: object) -> Reply:
         values["now"] = self._now
+        rows = []
         try:
-            rows = self._driver.execute(_spell_for_sqlite(statement), values).fetchall()
+            for part in _spell_for_sqlite(statement):
+                rows += self._driver.execute(part, values).fetchall()
         except sqlite3.Error as error:
             raise DBAPIError.instance(None, None, error, sqlite3.Error) from error
         return lambda: rows
+
+    def lock(self, statement: str, **values: object) -> None:
+        self.add(statement, **values)
 
     def read_clock(self) -> Callable[[], float]:
         return lambda: self._now
@@ -79,7 +99,7 @@ def late_request_error() -> CoordinationUnavailable:
 
 
 @cache
-def _spell_for_sqlite(statement: str) -> str:
+def _spell_for_sqlite(statement: str) -> list[str]:
     for pattern, spelling in _SQLITE_SPELLINGS.items():
         statement = re.sub(pattern, spelling, statement)
-    return statement
+    return statement.split(PART_SEPARATOR)

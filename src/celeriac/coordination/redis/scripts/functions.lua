@@ -104,6 +104,15 @@ local function unreserve(name, number, ticket, place)
   return true
 end
 
+-- Remove a reservation together with its marks, and return whether there was one.
+local function cancel_reservation(name, number, ticket, place)
+  if not unreserve(name, number, ticket, place) then return false end
+  local _, runs = keys_of(number)
+  clear_provisional(ticket, runs)
+  if redis.call('HGET', runs, '?' .. ticket) == INTERRUPTED then redis.call('HDEL', runs, '?' .. ticket) end
+  return true
+end
+
 local function drop_permit(ticket, running, runs)
   redis.call('ZREM', running, ticket)
   redis.call('HDEL', runs, ticket, '?' .. ticket)
