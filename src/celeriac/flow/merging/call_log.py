@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.order import issue_of
+from celeriac.coordination import ANY_VERSION
 from celeriac.coordination.documents import update_document
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
@@ -123,12 +124,20 @@ class CallLogStore:
             updated = change(log)
             return None if updated == log else msgspec.json.encode(updated)
 
-        ttl = _KEEP + timedelta(seconds=rule.lasts_s + rule.quiet_s)
-        update_document(self._context.store, self._key_of(name), encode_change, ttl)
+        update_document(self._context.store, self._key_of(name), encode_change, _ttl_of(rule))
         return updated
+
+    def overwrite(self, name: str, rule: DuplicateCallRule, log: CallLog) -> None:
+        """Store a log, whatever was stored before."""
+        value = msgspec.json.encode(log)
+        self._context.store.compare_and_swap(self._key_of(name), ANY_VERSION, value, _ttl_of(rule))
 
     def _key_of(self, name: str) -> str:
         return self._context.names.document_key(CALL_LOGS + short_sha256_digest(name))
+
+
+def _ttl_of(rule: DuplicateCallRule) -> timedelta:
+    return _KEEP + timedelta(seconds=rule.lasts_s + rule.quiet_s)
 
 
 def _decode(stored: bytes | None) -> CallLog:
