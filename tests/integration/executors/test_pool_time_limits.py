@@ -61,3 +61,48 @@ def test_pool_limit_stops_only_tasks_without_their_own(executor, limit, error, p
     shop.write("send.py", SEND)
     sent = shop.run(sys.executable, "send.py")
     assert json.loads(sent.stdout or "null") == [error, "NoneType"], sent.stderr
+
+
+ITEM_PLAN = """\
+[tasks]
+soft = { soft_time_limit = "1s" }
+hard = { time_limit = "1s" }
+"""
+ITEM_TASKS = """\
+import time
+
+from celery.exceptions import SoftTimeLimitExceeded
+
+import celeriac
+
+def pause(seconds):
+    try:
+        time.sleep(seconds)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+
+soft, hard, unlimited = (celeriac.task(name=name)(pause) for name in ("soft", "hard", "unlimited"))
+"""
+SEND_MAPS = """\
+import json
+
+import celeriac
+
+app = celeriac.create_app()
+from shop_tasks import hard, soft, unlimited
+
+maps = [soft.map([20, 20]), hard.map([40]), unlimited.map([1.2])]
+sent = [each.apply_async(time_limit=90) for each in maps]
+print(json.dumps([repr(each.get(timeout=100, propagate=False)) for each in sent]))
+"""
+
+
+@pytest.mark.slow
+def test_each_item_of_a_map_has_the_time_limits_of_its_policy(project):
+    plan = PLAN.format(executor="processes", limit="time_limit") + ITEM_PLAN
+    shop = project(plan=plan, tasks=ITEM_TASKS)
+    shop.start_celeriac("worker", "web").wait_for_log("ready.", within=60)
+    sent = shop.run(sys.executable, str(shop.write("send.py", SEND_MAPS)))
+    soft, hard, unlimited = json.loads(sent.stdout or "null")
+    assert (soft, unlimited) == ("['interrupted', 'interrupted']", "[None]")
+    assert hard.startswith("TimeLimitExceeded")

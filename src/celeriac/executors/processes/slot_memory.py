@@ -14,6 +14,9 @@ UNWATCHED_S, WATCHED_FOR_S = 1.0, 0.5
 
 _NUMBER = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
+#: A run's soft and hard time limit, which follow its number and its two start times.
+_LIMITS = struct.Struct("<dd")
+_LIMITS_AT = _NUMBER.size + 2 * _TIME.size
 #: The fields of `RunningTaskRecord`.
 _RUN = struct.Struct("<Qdddd?256s256s23s")
 #: The reporting process's id, and which of its background loops have failed.
@@ -137,6 +140,10 @@ class SlotSharedMemory:
         """Measure the running task's time from now."""
         # `pack_into` would first write zeros, which mean that the slot is idle.
         self._map[_NUMBER.size : _NUMBER.size + _TIME.size] = _TIME.pack(time.monotonic())
+
+    def change_time_limits(self, soft_s: float, hard_s: float) -> None:
+        """Replace the running task's time limits."""
+        self._map[_LIMITS_AT : _LIMITS_AT + _LIMITS.size] = _LIMITS.pack(soft_s, hard_s)
 
     def record_task_end(self) -> None:
         """Record that the slot is idle."""
