@@ -4,18 +4,21 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
+from urllib.parse import urlencode
 
 from msgspec.structs import asdict
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
 from celeriac.console.errors import not_found_error
-from celeriac.console.key_ids import format_key, key_id_maker
+from celeriac.console.key_ids import find_example, format_key, key_id_maker
 from celeriac.console.problems import Button
 from celeriac.console.rendering import quote_path_segment
 from celeriac.control.access.privacy import PrivacyRules
+from celeriac.control.listing.filters import TaskMatch
 from celeriac.control.policies.breakers import BreakerReport
-from celeriac.message.user_data import Masked, Public
+from celeriac.message.user_data import HIDDEN, Masked, Public
 
 #: The keys that are listed under each breaker, and the breakers that are listed besides those of the plan.
 _MAX_LISTED = 50
@@ -37,6 +40,16 @@ class BreakerRow(BreakerReport, frozen=True, kw_only=True):
     def key_label(self) -> str:
         """Its key, which differs from the other keys even if it is hidden."""
         return f"key {format_key(self.key, self.id)}" if self.key else "no key"
+
+    @property
+    def path_of_tasks(self) -> str | None:
+        """The search for the tasks that have its key."""
+        if not self.key:
+            return None
+        if self.key == HIDDEN:
+            return f"/tasks?breaker_id={self.id}"
+        filters = {"key": self.key} if self.tasks[1:] else {"key": self.key, "task": "".join(self.tasks)}
+        return f"/tasks?{urlencode(filters)}"
 
     @property
     def close_button(self) -> Button:
@@ -91,11 +104,25 @@ def find_breaker(context: ConsoleContext, row_id: str) -> BreakerReport:
         ConsoleError: If there is none, because it has closed.
     """
     make_id = _id_maker(context)
-    context.invalidate_cache()
     for report in reads.read_breaker_reports(context).value_or_raise():
         if make_id(report) == row_id:
             return report
     raise not_found_error("An open circuit breaker with this id", "Limits page")
+
+
+def find_task_of_breaker(context: ConsoleContext, row_id: str) -> TaskMatch:
+    """Return an unfinished or dead task that has the key of a breaker's row.
+
+    Raises:
+        ConsoleError: If there is none.
+    """
+    breaker = find_breaker(context, row_id)
+    return find_example(
+        context,
+        row_id,
+        breaker.key or "",
+        lambda task: any(fnmatchcase(task, glob) for glob in breaker.tasks),
+    )
 
 
 def _id_maker(context: ConsoleContext) -> Callable[[BreakerReport], str]:

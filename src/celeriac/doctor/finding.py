@@ -41,7 +41,7 @@ RemedyAction = Literal[
     "replay",  # a dead letter's id
     "skip",  # the id of the call that an ordered key is waiting for
     "pause",  # a task name, "key:KEY" or "queue:QUEUE"
-    "resume",  # the same
+    "resume",  # the same, or the id of a key's pause
     "add-slots",  # a queue, to whose pools they are added
     "reset-breaker",
     "resume-schedule",
@@ -75,6 +75,8 @@ class CallQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     errors: bool = False
     interrupted: bool = False
     since: int = 0
+    blocked: Public[str] = ""
+    chord: Public[str] = ""
 
 
 class ChangeDetails(msgspec.Struct, frozen=True, kw_only=True):
@@ -186,7 +188,8 @@ class Finding(Quoting, frozen=True, kw_only=True):
             return replace(self, message=message)
         facts = {name: value for name, value in self.facts.items() if value != key}
         message, fix = message.replace(f'"{key}"', HIDDEN), self.fix_without_commands
-        return replace(self, message=message, fix=fix, facts=facts, commands=(), remedies=())
+        remedies = tuple(remedy for remedy in self.remedies if remedy.action == "resume")
+        return replace(self, message=message, fix=fix, facts=facts, commands=(), remedies=remedies)
 
 
 class ImportTimedOut(AppError):

@@ -231,5 +231,5 @@ def test_invalid_commands_are_explained(shop, eventually):
     assert "not a JSON list" in dead(shop, "edit", letter["id"], "--args", "{}", code=2).stderr
     assert "LETTER-013" in dead(shop, "edit", letter["id"], "--set", "args.9.x=1", code=1).stderr
     assert waiting(shop)[0]["edited_at"] is None
-    renamed = dead(shop, "edit", letter["id"], "--task", "shop.prcie")
-    assert 'warning: task "shop.prcie" is not registered in this app' in renamed.stderr
+    renamed = dead(shop, "edit", letter["id"], "--task", "shop.prcie", code=1)
+    assert 'was not edited: task "shop.prcie" is not registered in this app' in renamed.stderr

@@ -27,6 +27,8 @@ ABSENT = {
     "since": 4e9,
     "until": 1.0,
     "slow": 60.0,
+    "blocked": "rate",
+    "chord": "other",
 }
 
 

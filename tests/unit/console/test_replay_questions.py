@@ -80,7 +80,8 @@ def test_the_api_holds_back_the_warned_tasks_of_a_bulk_replay(client):
 
 def test_running_a_discarded_task_again_is_held_back_like_its_replay(client, monkeypatch):
     sent = []
-    monkeypatch.setattr(rerunning, "find_original_call", lambda *_: "the call")
+    call = rerunning.TaskCall("shop.import_row", [1], {})
+    monkeypatch.setattr(rerunning, "find_original_call", lambda *_: call)
     monkeypatch.setattr(rerunning, "send_new_task", lambda *arguments: sent.append(arguments[-1]) or "copy")
     client.post("/tasks/task-0001/discard", json={})
     refusal = client.post("/tasks/task-0001/rerun", json={})
@@ -88,7 +89,7 @@ def test_running_a_discarded_task_again_is_held_back_like_its_replay(client, mon
     page = client.get("/tasks/task-0001").text
     assert (WARNING in page, "Run again anyway" in page) == (True, True)
     press(client, page, "Run again")
-    assert sent == ["the call"]
+    assert sent == [call]
 
 
 def test_a_group_of_failures_counts_its_warned_tasks(client):

@@ -22,11 +22,12 @@ from celeriac.console.page import (
     PageRequest,
     PageRoute,
 )
-from celeriac.console.problems import awaited_call_buttons, pause_id
+from celeriac.console.problems import awaited_call_buttons
 from celeriac.control.actions.skipping import AwaitedCall
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import reset_breaker
 from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups
+from celeriac.control.policies.pausing import pause_id
 from celeriac.errors import ConsoleError
 from celeriac.message.user_data import HIDDEN, Masked, Public
 
@@ -174,6 +175,7 @@ def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> Acti
 
 def reset_listed_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Close a circuit breaker whose name or key the user may not see."""
+    context.invalidate_cache()
     breaker = find_breaker(context, request.path["id"])
     note = reset_breaker(context.plan, breaker.name, context.app, breaker.key)
     return ActionResult(f"Closed the circuit breaker. {note or ''}".strip(), "/limits")

@@ -51,9 +51,11 @@ def already_resolved_error(letter: Letter) -> LetterError:
             "LETTER-002",
             f"dead letter {letter.id} was already replayed, to queue {letter.replayed_to}.",
             fix=f"check its status: celeriac why {shell_quote(letter.task_id)}",
+            is_outdated=True,
         )
     return LetterError(
         "LETTER-003",
         f"dead letter {letter.id} was discarded.",
         fix="you can still view it: celeriac dead show",
+        is_outdated=True,
     )

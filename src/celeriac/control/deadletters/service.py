@@ -78,10 +78,15 @@ class LetterView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LetterOperationFailure(msgspec.Struct, frozen=True, kw_only=True):
-    """A letter for which an operation failed, with the error message."""
+    """A letter for which an operation failed, with the error message.
+
+    Attributes:
+        is_overtaken: Whether another action has replayed or discarded the letter, or is doing so.
+    """
 
     letter: str
     error: str
+    is_overtaken: bool = False
 
 
 class LetterOperationResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -286,7 +291,8 @@ class DeadLetterService:
         """Change a letter's call and return the updated letter. The original message is preserved.
 
         Raises:
-            LetterError: If the letter is not waiting, was edited concurrently, or lacks a path that is being set.
+            LetterError: If the letter is not waiting, was edited concurrently, or lacks a path that is being set, or
+                if the app would refuse the changed call.
             NotAllowed: See `require_permission_to_change_task`.
         """
         self.require_permission_to_change_task([letter_id], change)
@@ -294,6 +300,8 @@ class DeadLetterService:
             letter = self._require_unresolved_letter(letter_id)
             before = load_call_or_empty(letter, self._app)
             edited = edit_letter_call(letter, change, self._app)
+            if not self._is_of_other_app(letter, edited) and (problem := self.predict_failure(edited)):
+                raise _invalid_edit_error(letter, problem)
             if not self._records.store_edited_message(edited, letter.edited_at):
                 raise LetterError(
                     "LETTER-016",
@@ -322,14 +330,18 @@ class DeadLetterService:
                 # An unreadable call would be edited as an empty one.
                 decode_call(letter, self._app)
             edited = edit_letter_call(letter, change, self._app)
-            is_known_to_workers = edited.task == letter.task and letter.reason != "unknown-task"
-            if is_whole_call and is_known_to_workers and edited.task not in self._app.tasks:
-                return None  # It belongs to the app of another pool, so there is nothing to check it against.
+            if is_whole_call and self._is_of_other_app(letter, edited):
+                return None
             return self.predict_failure(edited)
         except UnreadableTaskCall as error:
             return str(error)
         except LetterError as error:
             return error.message.rstrip(".")
+
+    def _is_of_other_app(self, letter: Letter, edited: Letter) -> bool:
+        """Return whether only the app of another pool has an edited call's task, so that it cannot be checked."""
+        is_known_to_workers = edited.task == letter.task and letter.reason != "unknown-task"
+        return is_known_to_workers and edited.task not in self._app.tasks
 
     def edit_all(
         self, ids: Sequence[str], change: CallEdit, *, dry_run: bool = False
@@ -340,11 +352,7 @@ class DeadLetterService:
         def check_and_edit(letter_id: str) -> None:
             letter = self._require_unresolved_letter(letter_id)
             if (problem := self.find_problem_with_edit(letter, change)) is not None:
-                raise LetterError(
-                    "LETTER-022",
-                    f"dead letter {letter.id} was not edited: {problem}.",
-                    fix="correct the change, or edit this letter by itself",
-                )
+                raise _invalid_edit_error(letter, problem)
             if not dry_run:
                 self.edit(letter_id, change)
 
@@ -534,6 +542,12 @@ class DeadLetterService:
         return get_waiting_letter_or_raise(self._records, letter_id)
 
 
+def _invalid_edit_error(letter: Letter, problem: str) -> LetterError:
+    return LetterError(
+        "LETTER-022", f"dead letter {letter.id} was not edited: {problem}.", fix="correct the change"
+    )
+
+
 def _apply_to_each_letter(
     ids: Sequence[str], operation: Callable[[str], object], on_progress: Callable[[], object]
 ) -> LetterOperationResult:
@@ -559,7 +573,9 @@ def _collect_successes_and_failures(
         if error is None:
             done.append(letter_id)
         else:
-            failed.append(LetterOperationFailure(letter=letter_id, error=str(error)))
+            failed.append(
+                LetterOperationFailure(letter=letter_id, error=str(error), is_overtaken=error.is_outdated)
+            )
         on_progress()
     return LetterOperationResult(done=tuple(done), failed=tuple(failed))
 

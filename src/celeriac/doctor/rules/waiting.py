@@ -10,6 +10,7 @@ from typing import NamedTuple
 from celeriac.app.pending_stores.fallback import inactive_broker_store_name
 from celeriac.control.listing.dead_parts import ChordWithDeadParts
 from celeriac.control.policies.breakers import BreakerReport
+from celeriac.control.policies.pausing import pause_id
 from celeriac.doctor.finding import (
     CallQuery,
     Fact,
@@ -385,7 +386,7 @@ def check_limit_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
                     task=task,
                     affected=count,
                     unit="blocked call",
-                    calls=CallQuery(queue=name, state="blocked"),
+                    calls=CallQuery(queue=name, state="blocked", blocked=reason),
                     age_s=age_s,
                     subject=Subject("queue", name),
                     level="trouble" if is_trouble else "advice",
@@ -430,7 +431,7 @@ def _describe_held_keys(snapshot: SystemSnapshot, group: HeldKeyGroup, oldest_s:
         task=task,
         affected=group.waiting,
         unit="blocked call",
-        calls=CallQuery(queue=group.queue, state="blocked"),
+        calls=CallQuery(queue=group.queue, state="blocked", blocked=f"order-{group.cause}"),
         subject=Subject("dead-letters") if wait.letter else Subject("queue", group.queue),
         impact=f"Later calls with the same key do not start until that call has ended{or_skipped}.",
         message=message,
@@ -467,7 +468,7 @@ def _describe_wait_for_deploy(queue: str, count: int, task: str | None) -> Findi
         task=task,
         affected=count,
         unit="blocked call",
-        calls=CallQuery(queue=queue, state="blocked"),
+        calls=CallQuery(queue=queue, state="blocked", blocked="deploy"),
         subject=Subject("queue", queue),
         level="advice",
         message=f"{format_waiting_count(count)} for a deploy, because a worker does not know {task or 'the task'}",
@@ -550,10 +551,10 @@ def check_chords_with_dead_parts(snapshot: SystemSnapshot) -> Iterator[Finding]:
             task=letter.task,
             affected=len(chords),
             unit="chord",
-            calls=CallQuery(task=letter.task or "", state="dead"),
+            calls=CallQuery(state="dead", chord=body),
             quoted_error=error if letter.message else "",
             subject=Subject("task", letter.task_id or letter.id),
-            remedies=tuple(Remedy("replay", part.id) for part in chord.letters[:1]),
+            remedies=tuple(Remedy("replay", part.id) for each in chords for part in each.letters),
             commands=(replay,),
         )
 
@@ -646,6 +647,9 @@ def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
         kind, _, name = target.partition(":")
         end = f"until {format_local_time(pause.until)}" if pause.until else "with no end"
         command = f"celeriac resume {shell_quote(target)}"
+        calls = CallQuery(state="blocked", blocked=pause_id(target, pause.since))
+        if kind == "queue":
+            calls = CallQuery(queue=name, state="ready")
         yield Finding(
             title="A key is paused" if kind == "key" else f'{kind.capitalize()} "{name}" is paused',
             level="trouble" if pause.until is None and held_s > limit_s else "advice",
@@ -655,12 +659,12 @@ def check_paused_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
             task=held.task,
             affected=held.calls,
             unit="waiting call",
-            calls=CallQuery(queue=held.queue, state="ready" if kind == "queue" else "blocked"),
+            calls=calls,
             since=pause.since,
             quoted_key=name if kind == "key" else "",
             limit_key=name if kind == "key" else "",
             subject=Subject("queue", held.queue),
-            remedies=(Remedy("resume", target),),
+            remedies=(Remedy("resume", calls.blocked if kind == "key" else target),),
             commands=(command,),
         )
 
