@@ -16,8 +16,8 @@ ANCHOR = re.compile(r'<a id="([^"]+)">')
 
 
 def markdown_pages() -> list[Path]:
-    """Return the Markdown files in the root, docs/, examples/, benchmarks/ and tests/celery_suite/."""
-    folders = ("docs", "examples", "benchmarks", "tests/celery_suite")
+    """Return the Markdown files in the root, docs/, design/, examples/, benchmarks/ and tests/celery_suite/."""
+    folders = ("docs", "design", "examples", "benchmarks", "tests/celery_suite")
     found = [*ROOT.glob("*.md"), *(page for folder in folders for page in (ROOT / folder).rglob("*.md"))]
     return sorted(page for page in found if ".venv" not in page.relative_to(ROOT).parts)
 
