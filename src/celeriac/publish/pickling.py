@@ -47,7 +47,12 @@ def _carried_calls(name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> Itera
     pending = list(canvas.values())
     while pending:
         for signature in all_tasks_of_canvases(pending.pop()):
-            yield _call_of(signature["task"], signature.get("args") or (), signature.get("kwargs") or {})
+            task = signature.get("task")
+            args = signature.get("args") or ()
+            kwargs = signature.get("kwargs") or {}
+            # Celery reports a malformed signature when its turn comes.
+            if isinstance(task, str) and isinstance(args, list | tuple) and isinstance(kwargs, Mapping):
+                yield _call_of(task, args, kwargs)
             pending += map(signature["options"].get, ("link", "link_error"))
 
 

@@ -43,3 +43,13 @@ def test_event_does_not_expire_with_a_glob(make_shop: MakeShop) -> None:
     shop = make_shop(tasks={"*": Policy(expires=HOUR)})
     shop.app.send_task("celery.tell", ["paid"])
     assert queued_expiries(shop) == [0]
+
+
+def test_call_of_an_imported_task_expires_unless_it_declines_to(make_shop: MakeShop) -> None:
+    shop = make_shop(Policy(expires=timedelta(hours=1)))
+    shop.app.finalize()
+    shop.app.send_task("a")
+    shop.a.apply_async(expires=None)
+    by_name, without_expiry = take_all(shop.app)
+    assert by_name.headers["expires"] is not None
+    assert without_expiry.headers["expires"] is None
