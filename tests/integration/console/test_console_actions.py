@@ -60,12 +60,18 @@ class Operator:
         self.shop = shop
         self._client = client
 
-    def submit(self, path: str, **fields: str) -> str:
-        """Submit a form with a double click, and return the path of the page that it leads to."""
+    def double_click(self, path: str, **fields: str) -> tuple[httpx.Response, httpx.Response]:
         hidden = re.findall(r'name="(csrf|_once)" value="([^"]*)"', self._client.get("/send").text)
         first, second = (self._client.post(path, data=dict(hidden) | fields) for _ in range(2))
+        return first, second
+
+    def submit(self, path: str, **fields: str) -> str:
+        """Submit a form twice, and return the path of the page that it leads to."""
+        first, second = self.double_click(path, **fields)
         assert first.status_code == 303, first.text
         assert (second.status_code, second.headers.get("location")) == (303, first.headers["location"])
+        page = self._client.get(first.headers["location"])
+        assert page.status_code == 200, page.text
         return first.headers["location"]
 
     def send(self, text: str, **fields: str) -> str:
@@ -116,8 +122,13 @@ def operator(request: pytest.FixtureRequest, project: Callable[..., Project]) ->
 def test_each_action_does_what_it_says_once(operator: Operator) -> None:
     operator.submit("/queues/low/pause")
     operator.send("paused", queue="low")
-    cancelled = operator.send("cancelled", queue="low")
-    operator.submit(f"{cancelled}/cancel")
+    unwanted = operator.send("unwanted", queue="low")
+    can_cancel = "SHOP_PREFIX" not in operator.shop.environ
+    if can_cancel:
+        operator.submit(f"{unwanted}/cancel")
+    else:
+        for response in operator.double_click(f"{unwanted}/cancel"):
+            assert "SQS provides no way to cancel" in response.text
     replayed, edited, discarded = (
         operator.send(f"bad {name}") for name in ("replayed", "edited", "discarded")
     )
@@ -149,10 +160,11 @@ def test_each_action_does_what_it_says_once(operator: Operator) -> None:
 
     for task in (replayed, edited, refund, last):
         operator.wait_for(task, state="succeeded")
-    operator.wait_for(cancelled, state="revoked")
+    operator.wait_for(unwanted, state="revoked" if can_cancel else "succeeded")
     operator.wait_for(discarded, verdict="discarded")
     eventually(lambda: "paused" in operator.ran())
     ran = [text for text in operator.ran() if text != "soon"]
-    assert ran == ["bad replayed", "edited", "last", "paused", "refund approved", "sent", "yearly"]
+    expected = ["bad replayed", "edited", "last", "paused", "refund approved", "sent", "yearly"]
+    assert ran == (expected if can_cancel else sorted([*expected, "unwanted"]))
     (yearly,) = operator.read("/schedules")["schedules"]
     assert (yearly["name"], yearly["state"], yearly["skipped"]) == ("yearly", "active", 1)
