@@ -27,6 +27,8 @@ class _Descendants:
     def __init__(self, targets: Targets, history: History) -> None:
         self._targets = targets
         self._history = history
+        #: A call whose key is None belongs to no other customer.
+        self._digests_of_none = history.match_key(None).digests
         self._unvisited = read_runs(history, targets.ids)
         self._children: defaultdict[str | None, list[RunRecord]] = defaultdict(list)
         #: For each chord, the tasks of its body that are known.
@@ -77,7 +79,7 @@ class _Descendants:
     def _add_finished(self, children: Iterable[RunRecord]) -> None:
         for child in children:
             child_id = child.run.task_id
-            if child_id in self._targets.ids or self._history.key_digests([child_id]):
+            if child_id in self._targets.ids or self._has_key(child_id):
                 continue
             if child.outcome.state in FINAL and child.outcome.state != "dead":
                 self._targets.ids.add(child_id)
@@ -89,6 +91,12 @@ class _Descendants:
                     "dead letter. If it has the same data, erase it by id."
                 )
 
+    def _has_key(self, task_id: str) -> bool:
+        return not self._digests_of_none.issuperset(self._history.key_digests([task_id]).values())
+
     def _has_only_targets(self, group_id: str) -> bool:
-        members = self._history.page(RunFilter(group_id=group_id), MAX_RUNS)
-        return len(members) < MAX_RUNS and all(member.run.task_id in self._targets.ids for member in members)
+        records = self._history.page(RunFilter(group_id=group_id), MAX_RUNS)
+        parents = {record.run.task_id: record.run.description.parent_id for record in records}
+        # Celery gives a chord's body the group id of its header.
+        members = {task_id for task_id, parent in parents.items() if parent not in parents}
+        return len(records) < MAX_RUNS and members <= self._targets.ids

@@ -11,10 +11,12 @@ from celeriac.backends.chord_manifests import decode_header_task_ids
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.successors import all_tasks_of_canvases
 from celeriac.control.erasing.targets import Targets
+from celeriac.control.history import key_headers
 from celeriac.control.listing.membership import UNDECODABLE, decode_pending_messages
-from celeriac.deadletters.call import read_canvas
-from celeriac.errors import CeleriacError
+from celeriac.deadletters.call import UnreadableTaskCall, load_letter_call, read_canvas
+from celeriac.errors import CeleriacError, PayloadError
 from celeriac.flow.identity import key_from_task_arguments
+from celeriac.internals.celery import MAP_TASKS
 from celeriac.message import TaskMessage
 from celeriac.message.canvas import upcoming_task_ids
 from celeriac.payloads.results import reading_summaries
@@ -34,19 +36,28 @@ _IS_NEEDED = (
 
 
 class StoredCall(NamedTuple):
-    """A pending message or a dead letter. It `may_run` unless it is a letter that was replayed or discarded."""
+    """A pending message or a dead letter.
+
+    Attributes:
+        may_run: False for a letter that was replayed or discarded.
+        items: The calls of a map, as immutable signatures.
+    """
 
     message: TaskMessage
     canvas: Mapping[str, Any]
     may_run: bool
+    items: list[Mapping[str, Any]]
 
 
 def read_stored_calls(plan: Plan, app: Celery, targets: Targets) -> Iterator[StoredCall]:
     """Yield every pending message and every dead letter."""
     gaps: list[str] = []
     for message, body in decode_pending_messages(plan, app, gaps):
-        canvas = body[2] if isinstance(body, list | tuple) and len(body) == 3 else None
-        yield StoredCall(message, canvas if isinstance(canvas, Mapping) else {}, may_run=True)
+        match body:
+            case [_, kwargs, {**canvas}]:
+                yield StoredCall(message, canvas, may_run=True, items=_items_of_map(message.name, kwargs))
+            case _:
+                yield StoredCall(message, {}, may_run=True, items=[])
     # The search for waiting tasks has reported the other gaps.
     if UNDECODABLE in gaps:
         targets.gaps.append(UNDECODABLE)
@@ -54,8 +65,21 @@ def read_stored_calls(plan: Plan, app: Celery, targets: Targets) -> Iterator[Sto
         page = letters.find(LetterFilter(), _PAGE)
         while page:
             for letter in page:
-                yield StoredCall(letter.to_message(), read_canvas(letter, app), letter.state in OPEN)
+                items = []
+                if letter.task in MAP_TASKS:
+                    with suppress(UnreadableTaskCall, PayloadError):
+                        items = _items_of_map(letter.task, load_letter_call(letter, app).kwargs)
+                yield StoredCall(letter.to_message(), read_canvas(letter, app), letter.state in OPEN, items)
             page = letters.find(LetterFilter(), _PAGE, page[-1])
+
+
+def _items_of_map(task: str | None, kwargs: Any) -> list[Mapping[str, Any]]:
+    if task in MAP_TASKS:
+        with suppress(LookupError, TypeError):  # It is malformed, or its arguments are in the payload store.
+            each_args = kwargs["it"] if task == "celery.starmap" else ([item] for item in kwargs["it"])
+            name = kwargs["task"]["task"]
+            return [{"task": name, "args": args, "immutable": True, "options": {}} for args in each_args]
+    return []
 
 
 def examine_workflows(plan: Plan, app: Celery, targets: Targets) -> dict[str, set[str]]:
@@ -96,7 +120,7 @@ def _examine_own_call(app: Celery, call: StoredCall, targets: Targets) -> None:
     groups = [message.headers.get("group"), *(step["options"].get("group_id") for step in steps)]
     targets.groups[message.id].update(each for each in groups if isinstance(each, str))
     targets.later_steps[message.id] |= upcoming_task_ids(((), {}, call.canvas))
-    own_keys = {"", message.key, *targets.keys}
+    own_keys = {"", *key_headers(None), message.key, *targets.keys}
     has_foreign_step = any(
         _key_of_step(app, step) not in own_keys and step["options"].get("task_id") not in targets.ids
         for step in steps
@@ -108,13 +132,14 @@ def _examine_own_call(app: Celery, call: StoredCall, targets: Targets) -> None:
 
 
 def _report_carried_steps(app: Celery, call: StoredCall, targets: Targets) -> None:
-    for step in _steps_of(list(call.canvas.values())):
+    for step in (*call.items, *_steps_of(list(call.canvas.values()))):
         step_id = step["options"].get("task_id")
         if step_id in targets.ids or (targets.keys and _key_of_step(app, step) in targets.keys):
             targets.unknown.discard(step_id)
-            remedy = "Erase again once that task has ended" if call.may_run else "Erase that task by id"
+            is_sent_later = call.may_run and not call.items
+            remedy = "Erase again once that task has ended" if is_sent_later else "Erase that task by id"
             targets.gaps.append(
-                f"A call of {step.get('task')} is a later step in the message of task {call.message.id}. {remedy}."
+                f"A call of {step.get('task')} travels in the message of task {call.message.id}. {remedy}."
             )
             return
 
