@@ -43,7 +43,7 @@ def report_worker_versions_and_memory(
     """Report this worker's versions and its processes' resident memory, or else its vitals or its stopping tasks."""
     # Separate commands would make the workers of earlier releases log an error.
     if stopping:
-        return {"stopping": list_stopping_tasks()}
+        return {"stopping": list_stopping_tasks(), "decrypts_results": True}
     if vitals:
         report, pool = panel.app.celeriac_heart.measure_vitals(), panel.consumer.pool
         report = report and msgspec.structs.replace(
