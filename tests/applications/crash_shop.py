@@ -33,9 +33,11 @@ concurrency = {concurrency}
 {pool}
 """
 TASKS = """\
-import os, signal, time
+import logging, os, signal, time
 from pathlib import Path
 import celeriac
+
+logging.getLogger("celery.worker.strategy").setLevel("INFO")  # Tests read the "received" lines.
 
 def note(name, key):
     with open(name, "ab", buffering=0) as history:

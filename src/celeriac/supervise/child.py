@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import socket
@@ -170,36 +171,61 @@ class ChildProcess:
 
 async def _forward_output_lines(output: int, write: Callable[[list[str]], None]) -> None:
     """Pass the lines from a pipe to `write` in batches, until the pipe is closed."""
-    os.set_blocking(output, False)
-    partial_line = b""
+    reader = _LineReader(output, write)
     try:
-        while received := await _read_from_pipe(output):
-            *lines, partial_line = (partial_line + received).split(b"\n")
-            if len(partial_line) > _LONGEST_LINE_BYTES:
-                lines.append(partial_line)
-                partial_line = b""
-            write([line.rstrip(b"\r").decode(errors="replace") for line in lines])
-            # Waking up for each line would cost a fifth as much CPU time as a short task. A full pipe blocks the child,
-            # so do not pause while output is arriving quickly.
-            await asyncio.sleep(_OUTPUT_PAUSE_S if len(received) < _PIPE_BYTES // 4 else 0)
+        await reader.is_drained.wait()
     finally:
-        if partial_line:
-            write([partial_line.decode(errors="replace")])
-        os.close(output)
+        reader.close()
 
 
-async def _read_from_pipe(descriptor: int) -> bytes:
-    """Return the next data from a non-blocking pipe, or b"" if it is closed."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
-    while True:
-        with contextlib.suppress(BlockingIOError):
-            return os.read(descriptor, _PIPE_BYTES)
-        readable.clear()
-        loop.add_reader(descriptor, readable.set)
+class _LineReader:
+    """Reads a pipe in callbacks of the event loop, so that an occasional line takes only one turn of the loop."""
+
+    def __init__(self, pipe: int, write: Callable[[list[str]], None]) -> None:
+        self._pipe = pipe
+        self._write = write
+        self._loop = asyncio.get_running_loop()
+        self._partial_line = b""
+        self._read_at = -math.inf
+        self._pause: asyncio.TimerHandle | None = None
+        self.is_drained = asyncio.Event()
+        os.set_blocking(pipe, False)
+        self._listen()
+
+    def close(self) -> None:
+        """Write the unfinished last line, and close the pipe."""
+        if self._pause is not None:
+            self._pause.cancel()
+        self._loop.remove_reader(self._pipe)
+        os.close(self._pipe)
+        if self._partial_line:
+            self._write([self._partial_line.decode(errors="replace")])
+
+    def _listen(self) -> None:
+        self._loop.add_reader(self._pipe, self._read)
+
+    def _read(self) -> None:
         try:
-            await readable.wait()
-        finally:
-            loop.remove_reader(descriptor)
+            received = os.read(self._pipe, _PIPE_BYTES)
+        except BlockingIOError:
+            return
+        if not received:
+            self._loop.remove_reader(self._pipe)
+            self.is_drained.set()
+            return
+        *lines, self._partial_line = (self._partial_line + received).split(b"\n")
+        if len(self._partial_line) > _LONGEST_LINE_BYTES:
+            lines.append(self._partial_line)
+            self._partial_line = b""
+        self._write([line.rstrip(b"\r").decode(errors="replace") for line in lines])
+        now = self._loop.time()
+        # Waking up for each line of a stream would cost a fifth as much CPU time as a short task. A full pipe blocks
+        # the child, so do not pause while output is arriving quickly.
+        if now - self._read_at < _OUTPUT_PAUSE_S and len(received) < _PIPE_BYTES // 4:
+            self._loop.remove_reader(self._pipe)
+            self._pause = self._loop.call_later(_OUTPUT_PAUSE_S, self._listen)
+            now += _OUTPUT_PAUSE_S
+        self._read_at = now
 
 
 class ForegroundUserCommand:

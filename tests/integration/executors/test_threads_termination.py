@@ -20,9 +20,11 @@ prefetch = 2
 """
 
 TASKS = """\
-import time
+import logging, time
 from pathlib import Path
 from celery import shared_task
+
+logging.getLogger("celery.worker.strategy").setLevel("INFO")
 
 @shared_task(name="shop.hold")
 def hold(name):

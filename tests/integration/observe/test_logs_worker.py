@@ -39,6 +39,7 @@ TASKS = """\
 import logging
 from celery import shared_task
 
+logging.getLogger("celery.worker.strategy").setLevel("INFO")
 logger = logging.getLogger("shop")
 URL = "redis://:s3cret@cache:6379/0"
 
