@@ -11,7 +11,14 @@ from kombu.utils import json
 from celeriac.errors import SendingError
 from celeriac.internals.kombu import Producer
 from celeriac.message import TaskMessage, wire
-from celeriac.message.validation import LIMIT_BYTES, MalformedTask, require_safe_header, validate_task
+from celeriac.message.attempt import is_repeat
+from celeriac.message.validation import (
+    LIMIT_BYTES,
+    MalformedTask,
+    check_nesting_depth,
+    require_safe_header,
+    validate_task,
+)
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
@@ -55,6 +62,8 @@ class EncryptingAndSigningProducer:
 
 #: Extra size allowed when an accepted task is published again, as in a retry, because its headers grow.
 _GROWTH_BYTES = 64 * 1024
+_SCALARS = frozenset({str, int, float, bool, type(None)})
+_CONTAINERS = (dict, list, tuple)
 
 
 class Unsendable(SendingError, EncodeError):
@@ -90,6 +99,14 @@ class ValidatingProducer(Producer):
         is_task = not wire.is_dead_letter(headers) and ("task" in headers or is_task_message(body, headers))
         if not is_task:
             return super().encode(body, serializer, content_type, content_encoding, compression, headers)
+        for name, value in headers.items():
+            if (
+                type(value) not in _SCALARS
+                and name != "timelimit"
+                and isinstance(value, _CONTAINERS)
+                and value
+            ):
+                _require_shallow_header(headers, name)
         if content_type:
             # The body is already serialized, as in a replay, or it is encrypted.
             prepared = super().encode(body, serializer, content_type, content_encoding)
@@ -167,6 +184,16 @@ def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]
     except (MalformedTask, DecodeError, TypeError, ValueError, RecursionError):
         return False
     return True
+
+
+def _require_shallow_header(headers: dict[str, Any], name: str) -> None:
+    """Refuse a header that the broker's serializer would fail on, unless its call has been accepted before."""
+    try:
+        check_nesting_depth(None, headers[name])
+    except MalformedTask:
+        if not is_repeat(headers):
+            problem = MalformedTask(f'header "{str(name)[:80]}" contains itself or nests too deeply')
+            raise _malformed_task_error(headers, problem) from None
 
 
 def _require_valid_id(headers: dict[str, Any]) -> None:
