@@ -80,6 +80,7 @@ def test_name_of_dots_has_a_page(console, name):
     fields = {"name": name, "task": "shop.import_row", "args": [1], "every": "1h"}
     path = client.post("/schedules", json=fields).json()["at"]
     assert client.get(path, headers=JSON).json()["schedule"]["name"] == name
+    assert f'/set-schedule?name={name}"' in client.get(path).text
 
 
 @pytest.mark.parametrize("text", ["1 minute", "1 min", "2mins", "1 h", "now"])

@@ -81,11 +81,14 @@ class LetterOperationFailure(msgspec.Struct, frozen=True, kw_only=True):
     """A letter for which an operation failed, with the error message.
 
     Attributes:
+        error: The error as a command prints it. `message` and `fix` are parts of it.
         is_overtaken: Whether another action has replayed or discarded the letter, or is doing so.
     """
 
     letter: str
     error: str
+    message: str = ""
+    fix: str | None = None
     is_overtaken: bool = False
 
 
@@ -574,7 +577,13 @@ def _collect_successes_and_failures(
             done.append(letter_id)
         else:
             failed.append(
-                LetterOperationFailure(letter=letter_id, error=str(error), is_overtaken=error.is_outdated)
+                LetterOperationFailure(
+                    letter=letter_id,
+                    error=str(error),
+                    message=error.message,
+                    fix=error.fix,
+                    is_overtaken=error.is_outdated,
+                )
             )
         on_progress()
     return LetterOperationResult(done=tuple(done), failed=tuple(failed))

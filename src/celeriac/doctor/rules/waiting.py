@@ -206,6 +206,7 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
             yield Finding(
                 title=f'Circuit breaker "{breaker.name}" is open',
                 task=next(iter(breaker.tasks), None),
+                calls=_calls_behind_breaker(breaker.tasks),
                 subject=Subject("breaker", breaker.name),
                 remedies=(Remedy("reset-breaker", breaker.name),),
                 commands=(reset,),
@@ -223,6 +224,10 @@ def check_open_breakers(snapshot: SystemSnapshot) -> Iterator[Finding]:
         yield _describe_open_parts(name, breakers)
 
 
+def _calls_behind_breaker(tasks: Sequence[str]) -> CallQuery:
+    return CallQuery(task=tasks[0] if len(tasks) == 1 else "", blocked="breaker")
+
+
 def _describe_open_parts(name: str, breakers: Sequence[BreakerReport]) -> Finding:
     """Describe the open keys of a breaker, or without a name, the breakers in code. Both can name customers."""
     tasks = sorted({task for breaker in breakers for task in breaker.tasks})
@@ -238,6 +243,7 @@ def _describe_open_parts(name: str, breakers: Sequence[BreakerReport]) -> Findin
         title=title,
         level="advice",
         task=next(iter(tasks), None),
+        calls=_calls_behind_breaker(tasks),
         subject=Subject("breaker", name or "in code"),
         affected=len(breakers),
         unit="key" if name else "breaker",
