@@ -9,7 +9,7 @@ from typing import Any
 
 from celery import Signature, current_app
 
-from calls.columns import COLUMNS, Column, Outcome
+from calls.columns import COLUMNS, TOKENS, Column, Outcome
 from calls.ways import WAYS, Way
 
 #: The expected outcome of each cell that the project observes.
@@ -48,7 +48,7 @@ class Call:
         return {
             "label": self.label,
             "customer": self.label[0],
-            "tokens": 6,
+            "tokens": TOKENS,
             "secret": self.cell.secret,
             "tuple": (1, 2),
         }

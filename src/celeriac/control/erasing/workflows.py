@@ -54,7 +54,7 @@ def read_stored_calls(plan: Plan, app: Celery, targets: Targets) -> Iterator[Sto
     gaps: list[str] = []
     for message, body in decode_pending_messages(plan, app, gaps):
         match body:
-            case [_, kwargs, {**canvas}]:
+            case [_, kwargs, dict() as canvas]:
                 yield StoredCall(message, canvas, may_run=True, items=_items_of_map(message.name, kwargs))
             case _:
                 yield StoredCall(message, {}, may_run=True, items=[])
