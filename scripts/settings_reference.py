@@ -76,7 +76,7 @@ def render_page() -> str:
         "| a message, with its headers | [`max_size`](sending.md#message-size) when Celeriac sends it. "
         "A worker runs any size that the broker holds, in about seven times as much memory |\n"
         "| nesting | 400 levels in arguments, and Python's recursion limit in headers; "
-        "deeper messages are dead-lettered |\n"
+        "deeper messages are dead-lettered. A sender refuses more than 400 levels in either |\n"
         "| a result | 512 MB on Redis, and 1 GB on SQLite and PostgreSQL; a larger one becomes a `BackendStoreError`. "
         "Use [`[payloads]`](../how-to/large-values.md) |\n"
         f"| a text in a stored exception, a traceback or a log line | {MAX_TEXT_CHARS:,} characters; "

@@ -94,12 +94,7 @@ def decide_rate_request(
         max_wait: The longest wait for which a reservation is made, or None for no limit.
     """
     interval, slack = to_microseconds(spec.interval), to_microseconds(spec.slack)
-    # `free` exceeds this bound only if the clock was set back or the previous rate was slower.
-    free = min(state.free, now + slack + interval)
-    if state.apart != interval:
-        # The rate has changed, so restart the queue. Tasks with old reservations return when due, and start as
-        # `free` allows.
-        state = RateLimitState(free, now - interval, now, interval)
+    free, state = _under_current_rate(state, now, interval, slack)
     if reservation is not None and reservation - slack // 2 > now:
         return RateLimitDecision(reservation - now, reservation, state)
     # If `free` is in the past, the task that reserved this time is late, and may be queued behind the caller.
@@ -116,6 +111,35 @@ def decide_rate_request(
     if max_wait is not None and reserved_at - now > to_microseconds(max_wait):
         return RateLimitDecision(reserved_at - now, None, state)
     return RateLimitDecision(reserved_at - now, reserved_at, next_state)
+
+
+def reserve_slots(
+    state: RateLimitState, count: int, now: int, spec: RateSpec
+) -> tuple[list[int], RateLimitState]:
+    """Reserve the next places for callers that cannot start yet, because they have still to be delivered."""
+    slack = to_microseconds(spec.slack)
+    free, state = _under_current_rate(state, now, to_microseconds(spec.interval), slack)
+    soonest = max(free - slack // 2, now)
+    if state.last <= now:  # Nobody is waiting, so the first place is the soonest.
+        state = state._replace(last=-state.apart)
+    reservations = []
+    for _ in range(count):
+        reserved_at, state = _reserve_slot_at_queue_end(state, soonest)
+        reservations.append(reserved_at)
+    return reservations, state
+
+
+def _under_current_rate(
+    state: RateLimitState, now: int, interval: int, slack: int
+) -> tuple[int, RateLimitState]:
+    """Return when the next start is due, and the state from which to reserve places."""
+    # `free` exceeds this bound only if the clock was set back or the previous rate was slower.
+    free = min(state.free, now + slack + interval)
+    if state.apart != interval:
+        # The rate has changed, so restart the queue. Tasks with old reservations return when due, and start as
+        # `free` allows.
+        state = RateLimitState(free, now - interval, now, interval)
+    return free, state
 
 
 def _reserve_slot_at_queue_end(state: RateLimitState, soonest: int) -> tuple[int, RateLimitState]:

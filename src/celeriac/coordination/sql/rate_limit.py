@@ -7,7 +7,13 @@ from datetime import timedelta
 
 from sqlalchemy import Connection, select
 
-from celeriac.coordination.rate_limit import STATE_TTL, RateLimitState, RateSpec, decide_rate_request
+from celeriac.coordination.rate_limit import (
+    STATE_TTL,
+    RateLimitState,
+    RateSpec,
+    decide_rate_request,
+    reserve_slots,
+)
 from celeriac.coordination.sql.tables import places
 from celeriac.coordination.sql.transaction import Transaction
 
@@ -49,9 +55,26 @@ def request_rate_slot(
         transaction.add(_DELETE_PLACE, key=key, who=who)
     elif reservation is not None and reservation != earlier:
         transaction.add(_WRITE_PLACE, key=key, who=who, due=reservation, lapses_at=_expiry_after(reservation))
+    _write_state(transaction, key, state, now)
+    return timedelta(microseconds=wait)
+
+
+def book_rate_slots(
+    transaction: Transaction, key: str, callers: Sequence[str], spec: RateSpec
+) -> list[timedelta]:
+    """Store a reservation for each caller, and return the times to wait."""
+    read_state = transaction.add(_LOCK_STATE, key=key)
+    now = int(transaction.read_clock()() * _SECOND)
+    reservations, state = reserve_slots(RateLimitState(*read_state()[0]), len(callers), now, spec)
+    for who, due in zip(callers, reservations, strict=True):
+        transaction.add(_WRITE_PLACE, key=key, who=who, due=due, lapses_at=_expiry_after(due))
+    _write_state(transaction, key, state, now)
+    return [timedelta(microseconds=due - now) for due in reservations]
+
+
+def _write_state(transaction: Transaction, key: str, state: RateLimitState, now: int) -> None:
     last_use = max(now, state.free, state.last, state.spare)
     transaction.add(_WRITE_STATE, key=key, lapses_at=_expiry_after(last_use), **state._asdict())
-    return timedelta(microseconds=wait)
 
 
 def _expiry_after(time_us: int) -> float:

@@ -30,6 +30,8 @@ from celeriac.flow.messages import (
 )
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.permits.releases import PermitReleaser
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.senders.booking import StartBooker
 from celeriac.flow.senders.bounds import QueueBounds
 from celeriac.flow.senders.chosen_ids import ChosenIds
 from celeriac.flow.senders.named_calls import NamedCallKeys
@@ -61,7 +63,8 @@ class FlowAdmission:
         self._releaser = releaser
         self._requests = requests = StoreRequests(context)
         self._bounds = bounds = QueueBounds(context, requests)
-        self._router = MessageRouter(context, dispatcher, dependencies, releaser, requests, bounds)
+        booker = StartBooker(context, TaskLimitResolver(context), requests)
+        self._router = MessageRouter(context, dispatcher, dependencies, releaser, requests, bounds, booker)
         self.places = LinePlaces(context, dispatcher, requests)
         self.named_calls = NamedCallKeys(context, requests, self.places)
         self.chosen_ids = ChosenIds(context, dependencies, requests)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from datetime import timedelta
 from random import random
@@ -18,7 +19,7 @@ _SLACK_DIVISOR = 10
 _MAX_SLACK = timedelta(seconds=1)
 #: How long a task is deferred while the store is unavailable.
 _OUTAGE_WAIT = timedelta(seconds=5)
-_CANCEL_CHUNK = 500
+_CHUNK = 500
 
 
 def rate_to_spec(rate: Rate) -> RateSpec:
@@ -60,10 +61,24 @@ class SharedRateLimiter:
         if wait:
             raise deferral_error(self.rate_text, wait, expires_in)
 
+    def book_starts(self, task_ids: Sequence[str]) -> list[float | None]:
+        """Reserve start times for new tasks. Raises `CoordinationError` during an outage.
+
+        Returns:
+            Each start on this host's clock, or None if the task may ask for it at once.
+        """
+        starts: list[float | None] = []
+        for start in range(0, len(task_ids), _CHUNK):
+            chunk = list(map(digest_if_too_long, task_ids[start : start + _CHUNK]))
+            waits = self._store.book_rate_slots(self.key, chunk, self._spec)
+            now = time.time()
+            starts += (now + wait.total_seconds() if wait > self._spec.slack / 2 else None for wait in waits)
+        return starts
+
     def cancel_reservations(self, task_ids: Sequence[str]) -> None:
         """Give up the start times of all waiting tasks, so that each gets a new one when it asks again."""
-        for start in range(0, len(task_ids), _CANCEL_CHUNK):
-            chunk = task_ids[start : start + _CANCEL_CHUNK]
+        for start in range(0, len(task_ids), _CHUNK):
+            chunk = task_ids[start : start + _CHUNK]
             self._store.cancel_rate_reservations(self.key, list(map(digest_if_too_long, chunk)))
 
     def time_until_reservation(self, task_id: str) -> timedelta | None:
