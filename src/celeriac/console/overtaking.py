@@ -62,6 +62,8 @@ def _describe_earlier_action(
             for entry in read_audit_log(context.plan, _ENTRIES_READ)
             if entry.verb in _DONE and entry.at < before and not entry.failed
         ]
+        if action.permission == "schedule":  # A pause or a skip does not conflict with an edit.
+            entries = [entry for entry in entries if entry.verb == "schedule"]
         subjects = _name_subjects(context, request)
         found = [entry for entry in entries if any(_names(entry, subject) for subject in subjects)]
         found = found or [entry for entry in entries if _may_cover(entry, action, request)]

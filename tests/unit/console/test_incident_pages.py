@@ -98,7 +98,7 @@ def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     (problem,) = eventually(lambda: changes(client))
     assert problem["title"] == f"{TASK} is failing and retrying since release v2"
     assert "recent calls raised" in client.get("/").text.partition('class="evidence')[2]
-    assert problem["card"]["count"] == "about 60 failing calls"
+    assert problem["card"]["count"] == "60 failing calls"
     assert (
         abs(client.get(problem["calls"], headers={"accept": "application/json"}).json()["count"] - 60) <= 10
     )
