@@ -114,7 +114,7 @@ def test_why_finds_a_task_by_its_checkpoints_alone(
         raise UnsupportedOperation("BROKER-641", "the broker provides no way to search its queues.")
 
     progress = checkpoints("sleep", name="nap", wake_at=time.time() + wakes_in_s)
-    monkeypatch.setattr("celeriac.control.explaining.why.read_checkpoints", lambda *_: {"a": progress})
+    monkeypatch.setattr("celeriac.control.explaining.resumable.read_checkpoints", lambda *_: {"a": progress})
     monkeypatch.setattr("celeriac.control.explaining.why.supports_remote_control", lambda _: False)
     if not is_searchable:
         monkeypatch.setattr("celeriac.app.pending_stores.broker.BrokerPendingStore.find", refuse)

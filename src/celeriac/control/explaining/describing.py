@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
+from celeriac.control.explaining.explanation import Explanation
 from celeriac.control.explaining.results import BackendResult
 from celeriac.control.explaining.verdict import error_as_clause
 from celeriac.control.history import lifecycle_state
@@ -14,9 +14,6 @@ from celeriac.pending.states import LIFECYCLE, UNFINISHED, state_word
 from celeriac.records import Letter, RunRecord
 from celeriac.redaction import error_line
 from celeriac.units import format_local_time
-
-if TYPE_CHECKING:
-    from celeriac.control.explaining.why import Explanation
 
 #: The result backend has one state for each of these pairs.
 _SAME_OUTCOME = {"dead": "failed", "expired": "revoked"}
