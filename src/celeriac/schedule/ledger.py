@@ -192,10 +192,6 @@ class ScheduleLedger:
         prefix = self._store_key_for_schedule("")
         return sorted(key.removeprefix(prefix) for key in self._store.document_keys(prefix))
 
-    def names_in_code(self) -> list[str]:
-        """Return the names of the schedules that the last leader had in its code."""
-        return self._read_names()[0]
-
     def _read_names(self) -> tuple[list[str], int]:
         stored = self._store.load_document(self._names_key)
         if stored is None:

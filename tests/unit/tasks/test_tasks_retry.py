@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 import celeriac
 from celeriac.errors import AppError
-from celeriac.tasks.backoff import exception_classes, next_delay
+from celeriac.system.exception_names import exception_classes
+from celeriac.tasks.backoff import next_delay
 from celeriac.tasks.outcomes import ProcessDied
 
 

@@ -6,16 +6,14 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import lru_cache
 from random import random
 from typing import Literal, NamedTuple
 from uuid import uuid4
 
 import msgspec
-from kombu.utils.imports import symbol_by_name
 
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
-from celeriac.errors import BreakerOpen, CoordinationError, FlowError
+from celeriac.errors import BreakerOpen, CoordinationError
 from celeriac.events import emit
 from celeriac.flow.throttling.breaker_index import BreakerIndex, ListedBreaker, breaker_id
 from celeriac.plan import Breaker
@@ -383,31 +381,3 @@ class HalfOpenProbeLease:
         if not self._version:
             # It expired while this process was stalled. Another call may probe, and this one no longer counts.
             self.stop_renewing()
-
-
-@lru_cache(maxsize=256)
-def import_failure_classes(names: tuple[str, ...]) -> tuple[type[BaseException], ...]:
-    """Import the exceptions that a breaker counts.
-
-    Raises:
-        FlowError: If a name cannot be imported or is not an exception class.
-    """
-    return tuple(_import_exception_class(name) for name in names)
-
-
-def _import_exception_class(name: str) -> type[BaseException]:
-    try:
-        found = symbol_by_name(name if "." in name else f"builtins.{name}")
-    except (ImportError, AttributeError, ValueError) as error:
-        raise FlowError(
-            "FLOW-003",
-            f'a breaker counts "{name}", which cannot be imported: {error}',
-            fix='write the dotted name of an exception class, like "smtplib.SMTPException"',
-        ) from error
-    if not (isinstance(found, type) and issubclass(found, BaseException)):
-        raise FlowError(
-            "FLOW-004",
-            f'a breaker counts "{name}", which is not an exception class',
-            fix='write the dotted name of an exception class, like "smtplib.SMTPException"',
-        )
-    return found
