@@ -245,7 +245,7 @@ $(PEERS): pyproject.toml scripts/make-venv
 	scripts/make-venv "$(PYTHON)" $(BENCH)/saq
 	$(BENCH)/venv/bin/python -m pip install --quiet --upgrade 'pip>=25.1'
 	$(BENCH)/saq/bin/python -m pip install --quiet --upgrade 'pip>=25.1'
-	$(BENCH)/venv/bin/python -m pip install --quiet --editable '.[redis]' --group bench
+	$(BENCH)/venv/bin/python -m pip install --quiet --editable '.[redis,security]' --group bench
 	$(BENCH)/saq/bin/python -m pip install --quiet --group bench-saq
 	$(BENCH)/venv/bin/python -m pip install --quiet --no-deps --upgrade --target $(BENCH)/celery-5.6 'celery==5.6.*' 'kombu==5.6.*'
 	@touch $@

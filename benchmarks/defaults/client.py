@@ -24,13 +24,11 @@ from typing import Any, NamedTuple
 
 from benchmarks.defaults.workloads import ALL_WORKLOADS, Workload
 from benchmarks.harness import ticks
-from benchmarks.harness.processes import cpu_time_s, suspended
+from benchmarks.harness.processes import cpu_time_s, suspended, wait_until_idle
 
 WARM_UP_UNITS = 10
 # Some systems poll for results, so the sequential workload is limited by time as well as by count.
 SEQUENTIAL_LIMIT_S = 1.5
-# Workers count as idle when they use less than this share of a core for one interval.
-IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 BARRIER_TIMEOUT_S = 120
 
 
@@ -61,7 +59,7 @@ class WorkloadClient:
             workload, self._make_arguments(workload, 1 if workload.is_sequential else WARM_UP_UNITS)
         )
         ticks.wait_for(self.ticks, self.expected_runs)
-        self._wait_until_idle()
+        wait_until_idle([self.worker_pid])
 
     async def measure(self, workload: Workload, units: int) -> dict[str, float]:
         """Return the units and their rate, the CPU time per unit in µs, and the number of duplicate runs.
@@ -82,7 +80,7 @@ class WorkloadClient:
             sender_s, returned = time.process_time() - sender_s, time.monotonic()
         started = returned if workload.is_backlog else started
         last_run = ticks.wait_for(self.ticks, self.expected_runs).last
-        self._wait_until_idle()
+        wait_until_idle([self.worker_pid])
         worker_s, server_s = (
             cpu_time_s([self.worker_pid]) - worker_s,
             cpu_time_s(self.server_pids) - server_s,
@@ -123,15 +121,6 @@ class WorkloadClient:
                 break
         self.expected_runs += len(outcomes) * workload.processes * workload.runs_per_unit
         return outcomes
-
-    def _wait_until_idle(self) -> None:
-        """Wait for background work, such as writing history, so that its CPU time is counted."""
-        deadline, used_s = time.monotonic() + IDLE_TIMEOUT_S, cpu_time_s([self.worker_pid])
-        while time.monotonic() < deadline:
-            time.sleep(IDLE_INTERVAL_S)
-            previous_s, used_s = used_s, cpu_time_s([self.worker_pid])
-            if used_s - previous_s < IDLE_SHARE * IDLE_INTERVAL_S:
-                return
 
 
 async def _resolve(value: Any) -> Any:

@@ -16,6 +16,9 @@ ROOT = Path(__file__).resolve().parents[2]
 LOG_NAME = "workers.log"
 # Some workers, such as saq's, do not exit on SIGTERM to their parent process.
 STOP_TIMEOUT_S = 3.0
+START_TIMEOUT_S = 60.0
+# Workers count as idle when they use less than this share of a core for one interval.
+IDLE_SHARE, IDLE_INTERVAL_S, IDLE_TIMEOUT_S = 0.2, 0.1, 10.0
 
 
 @contextmanager
@@ -73,6 +76,15 @@ def log_tail(directory: Path) -> str:
     return (directory / LOG_NAME).read_text(errors="replace")[-4000:]
 
 
+def wait_for_log(directory: Path, text: str) -> None:
+    """Wait until the output of `running_processes` contains `text`."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while text not in (directory / LOG_NAME).read_text(errors="replace"):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the worker has not started:\n{log_tail(directory)}")
+        time.sleep(0.1)
+
+
 def process_tree(process_ids: Sequence[int]) -> list[psutil.Process]:
     """Return the processes that still exist, with all their descendants."""
     tree = []
@@ -117,3 +129,13 @@ def cpu_time_s(process_ids: Sequence[int]) -> float:
                 with suppress(ProcessLookupError, FileNotFoundError):
                     total_ns += int((thread / "schedstat").read_text().split()[0])
     return total_ns / 1e9
+
+
+def wait_until_idle(process_ids: Sequence[int]) -> None:
+    """Wait for background work, such as writing history, so that its CPU time is counted."""
+    deadline, used_s = time.monotonic() + IDLE_TIMEOUT_S, cpu_time_s(process_ids)
+    while time.monotonic() < deadline:
+        time.sleep(IDLE_INTERVAL_S)
+        previous_s, used_s = used_s, cpu_time_s(process_ids)
+        if used_s - previous_s < IDLE_SHARE * IDLE_INTERVAL_S:
+            return

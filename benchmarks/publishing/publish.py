@@ -54,6 +54,10 @@ KINDS = {
         BENCHMARKS_PAGE, tables.latency_table, (*_ON_REDIS, "postgresql", "procrastinate", "dbos")
     ),
     "steps": Publication(BENCHMARKS_PAGE, tables.steps_table, ("postgresql", "dbos")),
+    "breadth": Publication(BENCHMARKS_PAGE, tables.breadth_table, ("python", "redis-server", "postgresql")),
+    "limits": Publication(PERFORMANCE_PAGE, tables.defaults_table, ("redis-server", "postgresql", "celery")),
+    "coroutines": Publication(BENCHMARKS_PAGE, tables.coroutines_table, (*_ON_REDIS, "taskiq")),
+    "events": Publication(BENCHMARKS_PAGE, tables.events_table, ("postgresql", "dbos")),
     "beats": Publication(BENCHMARKS_PAGE, tables.beats_table, _SCHEDULERS),
     "failovers": Publication(BENCHMARKS_PAGE, tables.failovers_table, _SCHEDULERS),
 }

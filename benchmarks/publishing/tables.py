@@ -34,6 +34,16 @@ _ORDINARY_COLUMNS = {
     "idle_requests": ("Idle requests per minute", "{:,.0f}"),
     "connections": ("Idle connections", "{:.0f}"),
 }
+_COROUTINES_COLUMNS = {
+    "rate": ("Tasks per second", "{:,.0f}"),
+    "worker_us": ("Worker CPU per task", "{:,.0f} µs"),
+    "mb": ("Memory", "{:.0f} MB"),
+}
+_EVENTS_COLUMNS = {
+    "rate": ("Tasks resumed per second", "{:,.0f}"),
+    "ms": ("CPU per task", "{:.1f} ms"),
+    "threads": ("Threads while the tasks wait", "{:.0f}"),
+}
 _CPU_PARTS = ("sender_us", "worker_us", "server_us")
 _CAN_LOSE_TASKS = {system.name for system in defaults.SYSTEMS if system.can_lose_tasks} | {
     system.name for system in tuned.SYSTEMS if system.loses
@@ -154,15 +164,51 @@ def _total_cpu_us(figures: dict[str, float]) -> float:
 
 def ordinary_table(rounds: Rounds) -> str:
     """Return each system's median cost of a task and of an idle minute."""
+    return _medians_table("Ordinary use", _ORDINARY_COLUMNS, rounds)
+
+
+def coroutines_table(rounds: Rounds) -> str:
+    """Return each system's medians for `async def` tasks."""
+    return _medians_table("500 tasks at once", _COROUTINES_COLUMNS, rounds)
+
+
+def events_table(rounds: Rounds) -> str:
+    """Return each system's medians for tasks that wait for an event."""
+    return _medians_table("Waiting for an event", _EVENTS_COLUMNS, rounds)
+
+
+def _medians_table(title: str, columns: dict[str, tuple[str, str]], rounds: Rounds) -> str:
     rows = []
     for name, measurements in rounds.items():
         complete = [measurement for measurement in measurements if measurement]
         cells = [
             form.format(statistics.median(each[column] for each in complete)) if complete else "failed"
-            for column, (_, form) in _ORDINARY_COLUMNS.items()
+            for column, (_, form) in columns.items()
         ]
         rows.append([_label(name), *cells])
-    return _markdown_table(["Ordinary use", *(heading for heading, _ in _ORDINARY_COLUMNS.values())], rows)
+    return _markdown_table([title, *(heading for heading, _ in columns.values())], rows)
+
+
+def breadth_table(rounds: Rounds) -> str:
+    """Return each feature's median CPU time as a multiple of the first row's, its requests and its growth."""
+    plain, *features = next(iter(rounds.values()))[0]
+    rows = []
+    for feature in (plain, *features):
+        cells = [feature]
+        for measurements in rounds.values():
+            cost = statistics.median(each[feature]["ms"] / each[plain]["ms"] for each in measurements)
+            cells.append(f"{_format_ratio(cost)}×")
+            samples = [each[feature] for each in measurements]
+            if feature == plain:
+                cells[-1] += f" ({statistics.median(sample['ms'] for sample in samples):.2f} ms)"
+            requests = statistics.median(sample["requests"] for sample in samples)
+            growth = statistics.median(sample["ms"] / sample["small_ms"] for sample in samples)
+            cells += [f"{requests:.1f}", f"{growth:.1f}"]
+        rows.append(cells)
+    headings = [
+        heading for name in rounds for heading in (name.removeprefix("Celeriac on "), "Requests", "Growth")
+    ]
+    return _markdown_table(["For each item", *headings], rows)
 
 
 def latency_table(rounds: Rounds) -> str:
