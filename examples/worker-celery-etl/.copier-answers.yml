@@ -16,7 +16,7 @@ _digests:
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
   "Dockerfile": 6edea28f4f1dafa98bdf51effd0777f7e1ac52bd
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": c9a9d15b13ee904d55d614c2b5f6d3d324aacc57
+  "README.md": 80af31952a6292102e4af43cad63f0df2e0f6ff6
   "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4

@@ -21,9 +21,11 @@ def broker(request, tmp_path):
 
 def test_an_ordered_key_continues_after_a_purge(tmp_path, broker):
     ordered = Policy(concurrency=1, ordered=True, key="key")
-    shop = Shop(tmp_path, ordered, broker=broker, coordination=broker.replace("broker.db", "flow.db"))
+    # Under the usual name, an earlier test's app would take part in the purge, and keep the result in its own store.
+    plan = {"name": "purged", "broker": broker, "coordination": broker.replace("broker.db", "flow.db")}
+    shop = Shop(tmp_path, ordered, **plan)
     # Like `celery purge`, this app has not imported the task or its policy.
-    operator = Shop(tmp_path, broker=broker, coordination=shop.plan.coordination)
+    operator = Shop(tmp_path, **plan)
     with shop.app, operator.app:
         purged = shop.a.delay("purged")
         shop.a.delay("blocked")

@@ -41,9 +41,7 @@ _DELIVERY_HEADERS = frozenset(
     }
 )
 _DELIVERY_HEADER_PREFIXES = (*wire.PREFIXES, "x-first-death-", "x-last-death-", "sentry-", "x-datadog-")
-#: These say which occurrence of which schedule a call stands for. They contain no data of the application.
-_SCHEDULE_HEADERS = frozenset({wire.SCHEDULE, wire.SLOT, "celery_beat_task"})
-_PUBLIC_HEADERS = wire.SET_BY_APPLICATION | _SCHEDULE_HEADERS
+_PUBLIC_HEADERS = wire.SET_BY_APPLICATION | wire.OCCURRENCE
 _json: Any = kombu_json
 
 

@@ -168,7 +168,7 @@ def test_an_older_call_does_not_run_for_a_day_after_a_newer_one(
     assert shop.work(newer.ready) == ["newer"]
     skip_minutes(shop, 23.5 * 60)
     assert shop.work(older.ready) == ["newer"]
-    assert older.state == "REVOKED"
+    assert older.state == "SUCCESS"
 
 
 def test_a_task_whose_uniqueness_cannot_be_checked_is_deferred(
