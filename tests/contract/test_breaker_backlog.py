@@ -130,6 +130,25 @@ def test_expired_and_inconclusive_probes_are_followed_at_once(start, monkeypatch
     assert outage.shop.work() == [0, 1, 2, 3]
 
 
+def test_all_calls_are_released_if_no_probe_starts(start, monkeypatch):
+    outage = start()
+    for number in range(1, 6):
+        outage.call.delay(number)
+    outage.shop.work()
+    outage.cool_down()
+    outage.sweep()
+    assert len(outage.shop.blocked()) == 4
+
+    with monkeypatch.context() as later:
+        clock = outage.shop.flow.store.clock
+        moment = clock.now() + HOUR.total_seconds() + 61
+        later.setattr(type(clock), "now", lambda _: moment)
+        outage.sweep()
+    assert len(outage.shop.blocked()) == 0
+    assert outage.shop.work() == [0, 1]
+    assert len(outage.shop.blocked()) == 4
+
+
 def test_a_parked_call_is_explained_cancelled_and_released_by_a_reset(start):
     outage = start()
     shop = outage.shop

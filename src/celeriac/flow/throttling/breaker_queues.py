@@ -3,6 +3,9 @@
 Each breaker has a permit queue with a capacity of zero, in which those calls are parked. After each cool-down, the
 sweeper releases one of them as the probe. Whoever closes the breaker releases the others. If that process dies or
 belongs to another plan, the sweeper finds the breaker closed.
+
+A released call may never probe, because it is paused, its queue has no worker, or the breaker has been removed from its
+task. If no probe starts for a minute, all calls are released. Those that the breaker still refuses are parked again.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from celeriac.plan import Breaker
 
 #: A probe's time limit is still running, so the rest of a large backlog is left to the next sweep.
 _ROUNDS = 10
+_PROBE_PATIENCE = timedelta(minutes=1)
 
 
 class BreakerQueues:
@@ -29,7 +33,7 @@ class BreakerQueues:
         self._dispatcher = dispatcher
 
     def release_calls(self, breaker_id: str) -> None:
-        """Release the calls of a breaker that has closed."""
+        """Release all calls of a breaker."""
         handoffs = self._context.permits.release_next_parked_tasks(self._name(breaker_id), UNLIMITED)
         self._dispatcher.publish_released_tasks(handoffs, _ROUNDS)
 
@@ -54,7 +58,11 @@ class BreakerQueues:
             return timedelta()
         if not breaker.may_probe(state):
             return breaker.time_until_recheck(state)
-        self.release_probe(breaker_id, breaker.recheck_interval)
+        open_for = timedelta(seconds=self._context.store.clock.now() - state.since)
+        if open_for > breaker.settings.cool_down + _PROBE_PATIENCE:
+            self.release_calls(breaker_id)
+        else:
+            self.release_probe(breaker_id, breaker.recheck_interval)
         return timedelta()
 
     def _find_breaker(self, breaker_id: str) -> SharedBreaker | None:
