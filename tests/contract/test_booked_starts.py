@@ -34,8 +34,8 @@ def shop(tmp_path, coordination_url) -> Iterator[Shop]:
         yield made
 
 
-def send(task: Any, **options: Any) -> None:
-    send_many(task.s(number).set(**options) for number in range(MIN_BOOKED))
+def send(task: Any, count: int = MIN_BOOKED, **options: Any) -> list[str]:
+    return [result.id for result in send_many(task.s(number).set(**options) for number in range(count))]
 
 
 def start_worker(shop: Shop) -> None:
@@ -90,3 +90,33 @@ def test_a_send_that_fails_gives_up_its_starts(shop):
         send(shop.a)
     send(shop.a)
     assert shop.work() == [0]
+
+
+def hours_until_starts(shop: Shop, task_ids: list[str]) -> list[int | None]:
+    (rate,) = shop.flow.task_rate_limits(shop.flow.context.policy_for_task("a"), "a", "")
+    waits = map(rate.time_until_reservation, task_ids)
+    return [wait and round(wait / HOUR) for wait in waits]
+
+
+@pytest.mark.parametrize("way", ["cancel", "revoke"])
+def test_the_next_group_does_not_wait_for_the_starts_of_a_cancelled_one(shop, way):
+    start_worker(shop)
+    ids = send(shop.a, 2 * MIN_BOOKED)
+    assert shop.work() == [0]
+    if way == "cancel":
+        Operator(shop.app).cancel_matching("a")
+    else:
+        shop.app.control.revoke(ids[1:])
+    assert hours_until_starts(shop, send(shop.a)) == list(range(1, MIN_BOOKED + 1))
+
+
+@on_sqlite
+def test_calls_move_up_only_if_most_of_their_backlog_is_cancelled(shop):
+    start_worker(shop)
+    ids = send(shop.a, 2 * MIN_BOOKED + 6)
+    assert shop.work() == [0]
+    shop.app.control.revoke(ids[1 : MIN_BOOKED + 1])
+    assert shop.take_queued() == []
+
+    shop.app.control.revoke(ids[MIN_BOOKED + 1 : -3])
+    shop.work(lambda: hours_until_starts(shop, ids[-3:]) == [1, 2, 3])

@@ -30,6 +30,8 @@ from celeriac.pending import (
 from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
 from celeriac.runtime import runtime_of
+from celeriac.worker.revoking import give_up_starts
+from celeriac.worker.waking import UnusedStarts
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -177,7 +179,9 @@ class PendingTasks:
             on_progress: Called with the size of each batch of removed tasks.
             coordination_error: If set, the blocked tasks stay, and their store is reported as unavailable.
         """
-        revoke = make_revoke_callback(self._load())
+        app = self._load()
+        starts = UnusedStarts(app)
+        revoke = make_revoke_callback(app, starts)
         removed: dict[str, None] = {}
         gaps: dict[str, UnavailableStore] = {}
         if coordination_error is not None:
@@ -195,6 +199,7 @@ class PendingTasks:
                         on_progress(len(new_ids))
             if len(removed) == count_before:
                 break
+        give_up_starts(app, starts)
         return TaskRemovalResult(tuple(removed), tuple(gaps.values()))
 
     def export(

@@ -11,6 +11,7 @@ from celeriac.message.codec import to_kombu
 from celeriac.pending import Revoke, StoredMessage
 from celeriac.transports.generic import summarize_error
 from celeriac.worker.revoking import record_messages_as_revoked
+from celeriac.worker.waking import UnusedStarts
 
 if TYPE_CHECKING:
     from celery import Celery
@@ -38,11 +39,12 @@ class ConsumedMessage(FetchedKombuMessage):
     """A message that this process has consumed. Revoking it acknowledges it."""
 
 
-def make_revoke_callback(app: Celery) -> Revoke:
+def make_revoke_callback(app: Celery, starts: UnusedStarts) -> Revoke:
     """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits."""
 
     def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
         messages = [to_kombu_message(message) for message in stored]
+        starts.add(messages)
         acks = all(isinstance(message, ConsumedMessage) for message in stored)
         try:
             return {message.headers["id"] for message in record_messages_as_revoked(app, messages, acks=acks)}
