@@ -190,6 +190,7 @@ def test_a_fault_at_every_third_hand_off_keeps_the_guarantees(check):
         ("children", "redis"),
         pytest.param("steps", "redis-broker", marks=pytest.mark.soak),
         ("ordered", "redis"),
+        ("breaker", "redis"),
         pytest.param("spool", "sqlite", marks=pytest.mark.soak),
     ],
 )

@@ -28,6 +28,8 @@ SUBJECTS = {
         ("ordered", "fair", "replays", "late release"),
         (Send(behaviour="retries"), Send(behaviour="fails"), Send(key="b"), Send(priority=9)),
     ),
+    # The failure opens the breaker, which parks the other calls.
+    "breaker": Scenario(0, ("breaker",), steps=(Send(behaviour="fails"), Wait(1.5), Send(), Send(), Send())),
     # The group and the chord are longer than their queue.
     "spool": Scenario(
         0,
