@@ -25,6 +25,8 @@ from celeriac.tasks.stages import policy_of
 
 #: How `result_backend` starts if results are messages to the thread that sent the task.
 RPC_BACKENDS = ("rpc", "celery.backends.rpc")
+#: A policy with this error is otherwise well formed, so its other problems can be reported with it.
+UNCLEAR_EQUALITY = "APP-760"
 
 
 def find_policy_problems(app: Celery) -> list[PlanError]:
@@ -40,8 +42,9 @@ def find_policy_problems(app: Celery) -> list[PlanError]:
             errors[error.message] = PlanError(
                 error.code, error.message, at=at, known=error.known, fix=error.fix
             )
-        else:
-            applied[name] = task
+            if error.code != UNCLEAR_EQUALITY:
+                continue
+        applied[name] = task
     tasks = {name: task for name, task in sorted(applied.items()) if not name.startswith("celery.")}
     problems = [*errors.values(), *_find_unknown_key_positions(tasks), *_find_merging_on_rpc(app, tasks)]
     if (runtime := find_runtime(app)) is not None:
