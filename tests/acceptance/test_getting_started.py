@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "getting-started.md"
+README = PAGE.parents[1] / "README.md"
 FENCE = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
-NAMED = re.compile(r"Write `([\w./]+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
+NAMED = re.compile(r"(?:Write|Create) `([\w./]+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
 LETTER = re.compile(r"\b[0-9a-f]{8}\b")
 
 
@@ -18,19 +19,13 @@ def commands() -> list[str]:
     return [line[2:] for block in blocks for line in block.splitlines() if line.startswith("$ ")]
 
 
-def expected(command: str) -> str:
-    """The output that the page shows under a command, if it shows one."""
-    block = next(text for kind, text in FENCE.findall(PAGE.read_text()) if f"$ {command}\n" in text)
-    return block.partition(f"$ {command}\n")[2].partition("$ ")[0]
-
-
 @pytest.fixture
 def shop(project):
-    """The page's project, its files written as the page says."""
+    """The page's project, its files written as the quick start and then the page say."""
     made = project()
     for leftover in ("celeriac.toml", "shop_tasks.py"):
         (made.folder / leftover).unlink()
-    for name, text in NAMED.findall(PAGE.read_text()):
+    for name, text in NAMED.findall(README.read_text() + PAGE.read_text()):
         made.write(name, text)
     return made
 
@@ -47,23 +42,17 @@ def test_every_command_on_the_page_works_as_documented(shop, eventually):
     up = shop.start_celeriac("up")
     eventually(lambda: "ready: " in up.log, within=60)
 
-    added = shop.run(*shell, typed[2])
-    assert added.stdout == expected(typed[2]) == "5\n", added.stderr
-
-    failed = shop.run(*shell, typed[3])
+    failed = shop.run(*shell, typed[2])
     assert failed.returncode == 1
     assert "No such file or directory: 'task.py'" in failed.stderr
 
     eventually(lambda: "tasks.count_lines" in shop.celeriac("dead", "list").stdout)
-    listed = shop.run(*shell, typed[4])
+    listed = shop.run(*shell, typed[3])
     assert "tasks.count_lines" in listed.stdout, listed.stderr
     letter = LETTER.search(listed.stdout)
     assert letter, listed.stdout
 
-    for command in typed[5:]:
-        if "TASK" in command:
-            task = shop.celeriac("send", "tasks.add", "1", "2").stdout.strip()
-            command = command.replace("TASK", task)  # noqa: PLW2901
+    for command in typed[4:]:
         ran = shop.run(*shell, command.replace("LETTER", letter[0]))
         assert ran.returncode == 0, f"{command}\n{ran.stdout}{ran.stderr}"
 
@@ -72,9 +61,10 @@ def test_every_command_on_the_page_works_as_documented(shop, eventually):
 
 
 @pytest.mark.full
-def test_the_pages_own_python_sends_a_task_as_with_any_celery_app(shop, eventually):
-    script = next(text for kind, text in FENCE.findall(PAGE.read_text()) if "print(add.delay" in text)
+def test_python_sends_a_task_as_with_any_celery_app(shop, eventually):
+    script = "from tasks import count_lines; print(count_lines.delay('orders.csv').get(timeout=60))"
+    shop.write("orders.csv", "1\n2\n")
     up = shop.start_celeriac("up")
     eventually(lambda: "ready: " in up.log, within=60)
     sent = shop.run("python", "-c", script)
-    assert sent.stdout == "5\n", sent.stderr
+    assert sent.stdout == "2\n", sent.stderr

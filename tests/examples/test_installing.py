@@ -18,7 +18,7 @@ from servers.redis_server import free_port
 from support.project import Project
 
 ROOT = Path(__file__).resolve().parents[2]
-INSTALL = re.compile(r"## Install\n.*?```sh\n(.*?)```", re.DOTALL)
+INSTALL = re.compile(r"## Quick start\n\n.*\n\n((?:    .*\n)+)")
 QUICK_START = re.compile(r"## Quick start\n(.*?)\n## ", re.DOTALL)
 NAMED = re.compile(r"`([\w.]+)`:\n\n```\w+\n(.*?)```", re.DOTALL)
 WITHIN_S = 600.0
@@ -105,7 +105,7 @@ def test_an_empty_environment_runs_every_command_that_the_pages_show(
         assert done.returncode == 0, f"{text}:\n{done.stdout}{done.stderr}"
         return done.stdout
 
-    install = INSTALL.search((ROOT / "docs" / "getting-started.md").read_text())
+    install = INSTALL.search((ROOT / "README.md").read_text())
     quick_start = QUICK_START.search((ROOT / "README.md").read_text())
     assert install is not None
     assert quick_start is not None
