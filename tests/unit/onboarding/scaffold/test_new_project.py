@@ -114,6 +114,16 @@ def test_sqs_project_uses_no_setting_that_sqs_lacks(template, tmp_path):
     assert told == set()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("template", WORKER_TEMPLATES)
+def test_worker_project_passes_its_check_on_rabbitmq(template, project):
+    worker = project(plan=None, tasks=None)
+    generate_project_from_template(worker.folder, answers(template, "rabbitmq"))
+    worker.environ.update(CELERY_BROKER_URL="amqp://127.0.0.1:1//", CELERIAC_COORDINATION="")
+    checked = worker.celeriac("check", anew=True)
+    assert checked.returncode == 0, checked.stderr
+
+
 def test_a_checkout_is_installed_by_make_alone_so_that_an_image_needs_none():
     of_a_checkout, of_a_release = (
         render_project_files(answers(celeriac="../..")),
