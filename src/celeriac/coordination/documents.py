@@ -11,6 +11,8 @@ from typing import TypeVar
 from celeriac.coordination.protocol import ABSENT, Coordination
 
 Value = TypeVar("Value", bound=bytes | None)
+#: A store deletes a document by letting it expire.
+AT_ONCE = timedelta(milliseconds=1)
 
 
 class WriteConflict(Exception):
@@ -44,6 +46,11 @@ def update_document(
         if value is None or store.compare_and_swap(key, version, value, ttl) != ABSENT:
             return value
     raise WriteConflict(key)
+
+
+def delete_document(store: Coordination, key: str) -> None:
+    """Empty a document, and let it expire."""
+    update_document(store, key, lambda _: b"", AT_ONCE)
 
 
 def overwrite_document(store: Coordination, key: str, value: bytes, ttl: timedelta | None = None) -> None:

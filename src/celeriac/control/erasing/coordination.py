@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
-from datetime import timedelta
 from functools import partial
+from itertools import product
 from types import ModuleType
 
 import msgspec
+from celery import Celery
 from msgspec.structs import replace
 
-from celeriac.control.erasing.targets import in_chunks
-from celeriac.coordination.documents import update_document
+from celeriac.control.erasing.targets import Targets, in_chunks
+from celeriac.coordination.documents import AT_ONCE, delete_document, update_document
 from celeriac.flow.context import FlowContext
-from celeriac.flow.waits.dependencies import child_report_key
+from celeriac.flow.merging.claims import claim_document_key, decode_claim, newest_call_key
+from celeriac.flow.merging.dead_calls import dead_calls_key
+from celeriac.flow.rules import TaskLimitResolver
+from celeriac.flow.throttling.ledger import SharedLedger
+from celeriac.flow.waits.dependencies import TaskDependencyTracker, child_report_key
 from celeriac.flow.waits.mailboxes import Mailboxes
 from celeriac.records.audit import without_key
+from celeriac.runtime import effective_task_policy
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.streams.entries import stream_key
-
-#: The store deletes a document by letting it expire.
-_AT_ONCE = timedelta(milliseconds=1)
 
 
 def erase_task_documents(context: FlowContext, task_ids: Collection[str]) -> None:
@@ -34,13 +37,13 @@ def erase_task_documents(context: FlowContext, task_ids: Collection[str]) -> Non
             continue
         if slot.head.has_ended:
             journals.expire_segments(slot.head)
-            journals.write(slot, replace(slot.head, segments=0, recent=(), unfinished=()), _AT_ONCE)
+            journals.write(slot, replace(slot.head, segments=0, recent=(), unfinished=()), AT_ONCE)
         else:
             journals.delete(slot, is_cancelled=True)
     prefix = child_report_key(context)
     for name in context.store.document_keys(prefix):
         if name.removeprefix(prefix).rpartition("/")[0] in task_ids:
-            update_document(context.store, name, lambda _: b"", _AT_ONCE)
+            delete_document(context.store, name)
     for task_id in task_ids:
         context.store.streams.delete(stream_key(context, task_id))
 
@@ -48,17 +51,54 @@ def erase_task_documents(context: FlowContext, task_ids: Collection[str]) -> Non
 def erase_key_documents(context: FlowContext, key: str) -> None:
     """Delete the events with a key, and remove it from the confirmations of forms and from bulk actions."""
     Mailboxes(context).erase_key(key)
+    TaskDependencyTracker(context).forget_events(key)
     for prefix, codec in (
         ("console:form:", msgspec.msgpack),
         (f"{context.plan.name[:100]}:operation:", msgspec.json),
     ):
         for name, ttl in context.store.time_left("document", prefix).items():
-            update_document(context.store, name, partial(_without_key, key, codec), max(ttl, _AT_ONCE))
+            update_document(context.store, name, partial(_without_key, key, codec), max(ttl, AT_ONCE))
+
+
+def erase_claims(context: FlowContext, targets: Targets) -> None:
+    """Delete what unique and debounced tasks have left under the name of the key, unless another task needs it."""
+    store = context.store
+    erased = targets.erasable()
+    needed = {claim for task_id, claim in targets.claims.items() if task_id not in erased}
+    for key_of in (claim_document_key, newest_call_key, dead_calls_key):
+        for document in store.document_keys(key_of(context.names.prefix)):
+            claim = document.removeprefix(key_of(""))
+            if claim in needed or claim.partition("=")[2] not in targets.keys:
+                continue
+            found = store.load_document(document)
+            holder = store.load_document(claim_document_key(claim))
+            if found is not None and (holder is None or _has_ended_with(holder.value, erased)):
+                store.compare_and_swap(document, found.version, found.value, AT_ONCE)
+
+
+def _has_ended_with(stored: bytes, task_ids: Collection[str]) -> bool:
+    if not stored:  # It has just been deleted.
+        return True
+    claim = decode_claim(stored)
+    return bool(claim.ends_at) and claim.task_id in task_ids and not claim.next_id
+
+
+def erase_rates(context: FlowContext, app: Celery, targets: Targets) -> None:
+    """Delete the use of the key's own rates, which is stored under its name."""
+    limits = TaskLimitResolver(context)
+    for task, key in product(list(app.tasks), targets.keys):
+        policy = effective_task_policy(context.plan, app, task)
+        rate = limits.task_rate_limit(policy, task, key) if policy.key else None
+        if isinstance(rate, SharedLedger):
+            update_document(context.store, rate.name, lambda stored: stored, AT_ONCE)
+        elif rate is not None:
+            for callers in in_chunks(targets.erasable()) or [()]:
+                context.store.delete_rate(rate.key, callers)
 
 
 def delete_expired_rows(context: FlowContext) -> None:
     """Delete what has expired, which an SQL store otherwise keeps until the next cleanup."""
-    time.sleep(2 * _AT_ONCE.total_seconds())
+    time.sleep(2 * AT_ONCE.total_seconds())
     while context.store.delete_expired():
         pass
 

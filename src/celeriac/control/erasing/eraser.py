@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING
@@ -15,7 +16,9 @@ from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.deadletters.service import OPEN, DeadLetterService
 from celeriac.control.erasing.coordination import (
     delete_expired_rows,
+    erase_claims,
     erase_key_documents,
+    erase_rates,
     erase_task_documents,
 )
 from celeriac.control.erasing.finding import find_targets
@@ -35,6 +38,9 @@ if TYPE_CHECKING:
     from celery import Celery
 
     from celeriac.plan import Plan
+
+#: The time in which a task's events reach the history. A worker and the recorder each gather them for a moment.
+_RECORDING_DELAY_S = 2.0
 
 
 class ErasureResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,8 +77,12 @@ def erase(
     # The audit log must not keep the key that is being erased.
     about = describe_by_id_or_count(tuple(ids), "task") if ids else "the tasks of one key"
     with audited_action(plan, "erase", about) as entry:
-        erasure = _Erasure(plan, app, find_targets(plan, app, ids, key))
+        targets = find_targets(plan, app, ids, key)
+        erasure = _Erasure(plan, app, targets)
         erasure.run()
+        if targets.is_recorder_running:
+            time.sleep(_RECORDING_DELAY_S)
+            erasure.run_for_late_tasks(find_targets(plan, app, ids, key))
         result = erasure.result()
         entry.outcome = f"erased {format_count(len(result.erased), 'task')}"
         if result.unreached:
@@ -107,9 +117,19 @@ class _Erasure:
                 erase_task_documents(context, self._targets.erasable())
                 if keys:
                     erase_key_documents(context, keys[0])
+                    erase_claims(context, self._targets)
+                    erase_rates(context, self._app, self._targets)
                 delete_expired_rows(context)
         self._erase_results()
         self._erase_stored_values()
+        self._erase_records()
+
+    def run_for_late_tasks(self, late: Targets) -> None:
+        """Erase what a second search has found, such as a task that had only just finished, and the late runs."""
+        # Only the runs of the erased tasks can have returned. A cancelled task must keep the result that says so.
+        late.ids -= self._targets.erasable()
+        _Erasure(self._plan, self._app, late).run()
+        self._targets.add_later_search(late)
         self._erase_records()
 
     def _leave(self, task_ids: Collection[str], reason: str) -> None:

@@ -22,7 +22,9 @@ class Targets:
         groups: The groups to which each of them, or one of its later steps, belongs.
         later_steps: The ids of the steps that follow each of them in its workflow.
         parents: The task that has sent each of them, where that is known.
+        claims: The uniqueness claim of each task that is waiting or dead, including the tasks that stay.
         gaps: One sentence for whatever could not be searched, or has been left out.
+        is_recorder_running: Whether runs may still be on their way to the history.
     """
 
     keys: tuple[str, ...] = ()
@@ -33,7 +35,9 @@ class Targets:
     groups: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     later_steps: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     parents: dict[str, str] = field(default_factory=dict)
+    claims: dict[str, str] = field(default_factory=dict)
     gaps: list[str] = field(default_factory=list)
+    is_recorder_running: bool = False
 
     def leave(self, task_ids: Collection[str], reason: str) -> None:
         """Keep some of the tasks, so that a later erasure finds them again."""
@@ -43,6 +47,17 @@ class Targets:
     def erasable(self) -> set[str]:
         """Return the ids whose data is deleted."""
         return self.ids - self.left.keys()
+
+    def add_later_search(self, later: Targets) -> None:
+        """Add the tasks of a later search. If it has found a task again, it decides whether that task is left."""
+        for task_id in later.ids:
+            self.left.pop(task_id, None)
+            if task_id in later.left:
+                self.left[task_id] = later.left[task_id]
+        self.ids |= later.ids
+        self.waiting |= later.waiting & later.ids
+        self.unknown &= later.unknown
+        self.gaps += later.gaps
 
     def with_later_steps(self, task_ids: Collection[str]) -> set[str]:
         """Return some of the ids, and those of the steps that follow them."""

@@ -98,6 +98,8 @@ def examine_workflows(plan: Plan, app: Celery, targets: Targets) -> dict[str, se
             batches[message.id] = set(message.calls)
         if call.may_run:
             unfinished.add(message.id)
+        if call.may_run and message.claim:
+            targets.claims[message.id] = message.claim
         if message.id in targets.ids:
             _examine_own_call(app, call, targets)
             if call.may_run and message.caller:
