@@ -6,7 +6,7 @@ import pytest
 
 from applications.inline_shop import Shop
 from celeriac import Operator, Policy, step
-from celeriac.control.deadletters.replayer import DeadLetterReplayer
+from celeriac.control.deadletters.replayer import DeadLetterReplayer, find_later_runs
 from celeriac.control.policies.pausing import pause, resume
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore
@@ -116,3 +116,22 @@ def test_success_of_another_call_with_the_id_needs_no_force(shop):
     replay_newest(shop, anyway=True)
 
     assert shop.work() == ["tried", "other", "tried"]
+
+
+def test_success_of_a_simultaneous_replay_is_not_taken_for_a_restored_letter(shop, monkeypatch):
+    send_payment(shop, failures=1)
+    target = "celeriac.control.deadletters.replayer.find_later_runs"
+
+    def let_another_replay_succeed(app, letters):
+        monkeypatch.setattr(target, find_later_runs)
+        replay_newest(shop)
+        shop.work()
+        return find_later_runs(app, letters)
+
+    monkeypatch.setattr(target, let_another_replay_succeed)
+    operator = Operator(shop.app)
+
+    (failure,) = operator.replay(operator.dead_letters()[0].id).failed
+
+    assert failure.is_overtaken
+    assert len(shop.work()) == 2
