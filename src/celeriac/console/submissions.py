@@ -33,7 +33,7 @@ _POLL_S = 0.05
 #: How long an action waits for the store. An operator needs the console most during an outage.
 _STORE_TIMEOUT_S = 2.0
 #: These fields say what the page showed. They change when the Back button loads it again.
-_SNAPSHOT_FIELDS = ("as_of", "slot")
+_SNAPSHOT_FIELDS = ("as_of", "slot", "letter", "releases")
 _REPEATED = "This form had already been submitted, so nothing was repeated."
 
 

@@ -129,8 +129,16 @@ def _timeline_events_from_dead_letter(letter: Letter) -> Iterator[TimelineEvent]
         at=letter.died_at, said=f"Failed permanently{worker}{attempts}", kind="bad", error=letter.error
     )
     if letter.edited_at is not None:
-        yield TimelineEvent(at=letter.edited_at, said="Arguments edited")
+        yield TimelineEvent(at=letter.edited_at, said=_describe_edit(letter))
     if letter.replayed_at is not None:
         yield TimelineEvent(at=letter.replayed_at, said=f"Replayed to {letter.replayed_to}")
     if letter.discarded_at is not None:
         yield TimelineEvent(at=letter.discarded_at, said="Discarded")
+
+
+def _describe_edit(letter: Letter) -> str:
+    headers = (letter.original or {}).get("headers") or {}
+    former_task = headers.get("task")
+    if former_task and former_task != letter.task:
+        return f"Task changed from {former_task} to {letter.task}"
+    return "Arguments edited"

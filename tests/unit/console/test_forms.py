@@ -7,7 +7,10 @@ import time
 import pytest
 
 from applications.console import app_of, keep, letter
+from celeriac.control.access.audit import read_audit_log
+from celeriac.control.deadletters.replayer import DeadLetterReplayer
 from celeriac.plan import Console, Policy, Schedule
+from support.waiting import eventually
 
 JSON = {"accept": "application/json"}
 
@@ -111,3 +114,75 @@ def test_overtaken_action_says_who_did_what(console, first, second, said):
     client.auth = ("bo", "secret-2")
     assert f"User ann {said} " in client.post(second, json={}).text
     assert "Signed in as bo" in client.get("/queues").text
+
+
+@pytest.mark.parametrize(
+    ("path", "fields"),
+    [
+        ("/queues/low/pause", {}),
+        ("/pauses", {"kind": "task", "name": "shop.import_row"}),
+        ("/schedules/s/pause", {}),
+    ],
+)
+def test_pause_says_that_it_has_changed_the_end_of_an_earlier_one(console, path, fields):
+    client = console(console=Console(auth="ann:secret-1,bo:secret-2"))
+    client.auth = ("ann", "secret-1")
+    client.post("/schedules", json={"name": "s", "task": "shop.import_row", "args": [1], "every": "1h"})
+    assert client.post(path, json=fields).json()["said"].startswith("Paused ")
+    client.auth = ("bo", "secret-2")
+
+    said = client.post(path, json={**fields, "until": "1h"}).json()["said"]
+
+    assert "was already paused. The pause now ends in " in said
+    assert "User ann paused " in said
+
+
+def test_discard_spares_a_failure_that_its_form_has_not_shown(console):
+    client = console()
+    keep(client.plan, letter(1))
+    stale = client.get("/tasks/task-0001").text
+    client.post("/tasks/task-0001/replay", json={})
+    keep(client.plan, letter(2, task_id="task-0001", died_at=time.time(), generation=1))
+
+    refusal = submit(client, stale, "Discard").text
+
+    assert "CONSOLE-049" in refusal
+    assert submit(client, refusal, "Discard").status_code == 303
+
+
+def test_timeline_names_the_task_that_an_edit_has_replaced(console):
+    client = console()
+    keep(client.plan, letter(1, task="shop.former", args=[1], kwargs={"source": "a"}))
+
+    assert client.post("/tasks/task-0001/replay", json={"task": "shop.import_row"}).status_code == 200
+
+    assert "Task changed from shop.former to shop.import_row" in client.get("/tasks/task-0001").text
+
+
+def test_replay_of_an_emptied_group_says_who_has_replayed_it(console):
+    client = console(console=Console(auth="ann:secret-1,bo:secret-2"))
+    keep(client.plan, letter(1))
+    client.auth = ("ann", "secret-1")
+    (group,) = client.get("/failures", headers=JSON).json()["faults"]["faults"]
+    path = f"/failures/{group['id']}/replay"
+    client.post(path, json={})
+    eventually(lambda: read_audit_log(client.plan))
+    client.auth = ("bo", "secret-2")
+    assert "User ann replayed " in client.post(path, json={}).json()["said"]
+
+
+def test_loser_of_two_replays_of_a_group_is_told_that_it_was_overtaken(console, monkeypatch):
+    client = console()
+    keep(client.plan, letter(1))
+    (group,) = client.get("/failures", headers=JSON).json()["faults"]["faults"]
+    send = DeadLetterReplayer.send
+
+    def send_after_another_replay(replayer, selection, **options):
+        list(send(replayer, selection))
+        return send(replayer, selection, **options)
+
+    monkeypatch.setattr(DeadLetterReplayer, "send", send_after_another_replay)
+
+    page = client.post(f"/failures/{group['id']}/replay", json={}).json()["at"]
+
+    eventually(lambda: "Another action had already replayed or discarded 1 task" in client.get(page).text)

@@ -76,6 +76,17 @@ def test_another_page_or_other_input_acts_again(consoles):
     assert len(calls) == 4
 
 
+@pytest.mark.parametrize(
+    ("path", "field"), [("/tasks/task/replay", "letter"), ("/tasks/task/tell", "releases")]
+)
+def test_form_acts_once_although_the_back_button_has_loaded_a_newer_state(consoles, path, field):
+    calls = []
+    client, _ = consoles(counting(calls))
+    submit(client, path, **{field: "1"})
+    submit(client, path, **{field: "2"})
+    assert len(calls) == 1
+
+
 def test_second_click_waits_for_the_running_action(consoles):
     started, may_finish = threading.Semaphore(0), threading.Event()
 

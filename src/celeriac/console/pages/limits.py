@@ -21,6 +21,7 @@ from celeriac.console.page import (
     PageContent,
     PageRequest,
     PageRoute,
+    pause_result,
 )
 from celeriac.console.problems import awaited_call_buttons
 from celeriac.control.actions.skipping import AwaitedCall
@@ -216,11 +217,19 @@ def _requested_key(context: ConsoleContext, request: PageRequest) -> str | None:
 def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Pause a task or a key."""
     kind, name = request.form.get("kind", "task"), request.form.get("name", "").strip()
+    return pause_target(context, request, kind, name, "/limits")
+
+
+def pause_target(
+    context: ConsoleContext, request: PageRequest, kind: str, name: str, redirect: str
+) -> ActionResult:
+    """Pause a queue, a task or a key until the requested time."""
+    target = f"{kind}:{name}"
     until = request.requested_pause_end()
-    if not pausing.pause(context.plan, context.app, [f"{kind}:{name}"], until):
-        message = f'The {kind} "{name}" was already paused.'
-        return ActionResult(message, "/limits", {"until": until}, is_outdated=True)
-    return ActionResult(f'Paused {kind} "{name}".', "/limits", {"until": until})
+    context.invalidate_cache()
+    was_paused = target in (reads.read_active_pauses(context).value or {})
+    is_changed = bool(pausing.pause(context.plan, context.app, [target], until))
+    return pause_result(f'{kind} "{name}"', redirect, until, was_paused=was_paused, is_changed=is_changed)
 
 
 def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:

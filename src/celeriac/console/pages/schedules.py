@@ -21,6 +21,7 @@ from celeriac.console.page import (
     PageContent,
     PageRequest,
     PageRoute,
+    pause_result,
 )
 from celeriac.console.pages.task import REVEAL_PARAMETER, authorize_and_audit_reveal, task_page_path
 from celeriac.console.rendering import quote_path_segment
@@ -343,11 +344,11 @@ def pause_schedule(context: ConsoleContext, request: PageRequest) -> ActionResul
     """Pause a schedule."""
     name, until = request.path["schedule"], request.requested_pause_end()
     with open_schedule_service(context.app()) as service:
-        is_changed = service.pause([name], until)
-    if not is_changed:
-        message = f'Schedule "{name}" was already paused.'
-        return ActionResult(message, _page_path(name), {"until": until}, is_outdated=True)
-    return ActionResult(f'Paused schedule "{name}".', _page_path(name), {"until": until})
+        (report,) = service.schedule_reports([name])
+        is_changed = bool(service.pause([name], until))
+    was_paused = report.state == "paused"
+    subject = f'schedule "{name}"'
+    return pause_result(subject, _page_path(name), until, was_paused=was_paused, is_changed=is_changed)
 
 
 def resume_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:

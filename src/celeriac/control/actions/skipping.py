@@ -154,6 +154,7 @@ def _require_waiting_key(task_id: str, turns: dict[str, PermitHolder]) -> None:
             "FLOW-080",
             f"no ordered key is waiting for task {task_id}. Nothing was skipped.",
             fix="pass the whole id of the earlier call, as `celeriac why` or `celeriac status` shows it",
+            is_outdated=True,
         )
     if any(holder.state == "running" for holder in turns.values()):
         raise FlowError(
