@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from msgspec.structs import replace
 
-from celeriac.app.pending_stores.revoking import ConsumedMessage, FetchedKombuMessage
+from celeriac.app.pending_stores.revoking import ConsumedMessage, FetchedKombuMessage, make_revoke_callback
 from celeriac.app.pending_stores.transfer import move_messages_between_brokers
 from celeriac.errors import CeleriacError
 from celeriac.message import TaskMessage
@@ -59,6 +59,13 @@ _STATES: dict[str, PendingState] = {
     "fetched": "reserved",
     "running": "running",
 }
+
+
+class PurgeCounts(NamedTuple):
+    """The tasks that a purge has recorded as revoked, and the other messages that it has deleted."""
+
+    revoked: int
+    deleted: int
 
 
 class BrokerPendingStore:
@@ -242,20 +249,26 @@ class BrokerPendingStore:
         if names:
             yield from move_messages_between_brokers(self._load_app(), target, names, count_movable)
 
-    def purge_queue(self, queue: str) -> int:
-        """Delete a queue's remaining messages without recording anything, and return their number.
+    def purge_queue(self, queue: str) -> PurgeCounts:
+        """Delete a queue's remaining messages.
 
         This is for messages that `remove` leaves: those that are not tasks, those that this process cannot
-        decode, and all messages of a broker that does not support `remove`.
+        decode, and all messages of a broker that does not support `remove`. Only SQS shows them first, so that its
+        tasks can be revoked.
         """
         remaining = sum(state.ready + (state.delayed or 0) for state in self._nonempty_queues(queue))
         # The counts of SQS are approximate.
         if not (remaining or self._capabilities.hides_delayed):
-            return 0
-        with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+            return PurgeCounts(revoked=0, deleted=0)
+        app = self._load_app()
+        with self._open_channel(BrokerSettings.from_app(app, self._plan)) as channel:
+            if self._capabilities.hides_delayed and self._capabilities.is_ours:
+                return _revoke_and_purge_ready_tasks(channel, queue, make_revoke_callback(app))
             purged = int(channel.queue_purge(queue) or 0)
-        # kombu's own SQS transport returns the sum of ten counts.
-        return purged if self._capabilities.is_ours else min(purged, remaining)
+        if not self._capabilities.is_ours:
+            # kombu's own SQS transport returns the sum of ten counts.
+            purged = min(purged, remaining)
+        return PurgeCounts(revoked=0, deleted=purged)
 
     def _remove_tasks_by_consuming_queue(
         self, selection: TaskFilter, queue: str | None, revoke: Revoke
@@ -369,6 +382,17 @@ def _fetch_and_revoke_queued_tasks(queue: Any, limit: int, revoke: Revoke) -> It
             break
     for message in skipped:
         message.requeue()
+
+
+def _revoke_and_purge_ready_tasks(channel: Any, queue: str, revoke: Revoke) -> PurgeCounts:
+    revoked: list[str] = []
+
+    def revoke_tasks(messages: list[Any]) -> None:
+        tasks = [FetchedKombuMessage.of(message, queue) for message in filter(_is_task_message, messages)]
+        revoked.extend(revoke(tasks))
+
+    purged = channel.purge_ready(queue, revoke_tasks)
+    return PurgeCounts(revoked=len(revoked), deleted=purged - len(revoked))
 
 
 def _is_task_message(message: Any) -> bool:

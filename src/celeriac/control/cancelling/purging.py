@@ -69,16 +69,19 @@ def purge(
             list(removal.gaps),
             find_search_failure(pending.broker.name, removal.gaps),
         )
+        revoked = len(removal.ids)
         deleted = 0
         if broker_gap is None or broker_gap.is_unsupported:
-            deleted = pending.broker.purge_queue(queue)
+            remaining = pending.broker.purge_queue(queue)
+            revoked += remaining.revoked
+            deleted = remaining.deleted
         if (
             broker_gap is not None
             and broker_gap.is_unsupported
             and not capabilities_of(plan.broker).hands_out
         ):
             gaps.remove(broker_gap)  # `purge_queue` has deleted everything that it can.
-        entry.outcome = f"removed {format_count(len(removal.ids) + deleted, 'task')}"
+        entry.outcome = f"removed {format_count(revoked + deleted, 'task')}"
         held = before.unacked
         if held is not None and broker_gap is None:
             # A worker may have received a task during the purge.
@@ -88,7 +91,7 @@ def purge(
         unseen += [sentence for sentence in before.unseen if sentence not in unseen]
     purged = PurgeResult(
         queue=queue,
-        revoked=len(removal.ids),
+        revoked=revoked,
         deleted=deleted,
         held=held,
         unseen=tuple(unseen),
