@@ -38,7 +38,7 @@ def test_the_glossary_has_the_states_of_the_source():
     page = (Path(__file__).parents[3] / "docs/concepts.md").read_text()
     table = page.partition("## Task states")[2].partition("\n## ")[0]
     rows = [row.split("|") for row in table.splitlines() if row.startswith("| `")]
-    listed = [(row[1].strip(" `"), tuple(re.findall(r"`(\w+)`", row[4]))) for row in rows]
+    listed = [(row[1].strip(" `"), tuple(re.findall(r"`(\w+)`", row[3]))) for row in rows]
     assert listed == [(state, OTHER_NAMES.get(state, ())) for state in LIFECYCLE]
     assert {state_word(state) for state in RUN_STATES} <= set(LIFECYCLE)
     assert set(runs_commands.STATES) == {*LIFECYCLE, *RUN_STATES} - {"staged"}
