@@ -17,7 +17,7 @@ from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.celery import TASK_STACKS
 from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.python import cached_property
-from celeriac.internals.sending import check_arguments
+from celeriac.internals.sending import PreparedSendTask, check_arguments
 
 #: The digests are those of Celery 5.7 and 5.6.
 COPIED = {
@@ -69,11 +69,12 @@ class FastTaskSender:
 
     def supports_call(self, task: Any, options: dict[str, Any]) -> bool:
         """Return whether the fast path supports this call and Celery's send methods are unpatched."""
+        members = vars(self._app)
         return (
             options.keys() <= _OPTIONS
             and celery.Task.apply_async is _STOCK_APPLY_ASYNC
             and type(self._app).send_task is _STOCK_SEND_TASK
-            and "send_task" not in vars(self._app)
+            and ("send_task" not in members or type(members["send_task"]) is PreparedSendTask)
             and self._is_celery_send_code_unpatched
             and task.expires is None
             and not task.__v2_compat__

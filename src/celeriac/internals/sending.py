@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
+from functools import update_wrapper
 from typing import Any
 
 from celery.app import amqp as stock_amqp
@@ -157,3 +158,20 @@ class Router(stock.Router):
         if type(queue) is str and queue in queues and not queues.aliases:
             return queues.get(queue)
         return queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]
+
+
+class PreparedSendTask:
+    """An app's `send_task`, which first lets `prepare` change the options.
+
+    It finds the class's method at each call, because monitoring agents patch that at any time.
+    """
+
+    def __init__(self, app: Any, prepare: Callable[[Any, str, dict[str, Any]], None]) -> None:
+        update_wrapper(self, app.send_task, updated=())
+        self._app = app
+        self._prepare = prepare
+
+    def __call__(self, name: str, *args: Any, **options: Any) -> Any:
+        """Send a task by its name."""
+        self._prepare(self._app, name, options)
+        return type(self._app).send_task(self._app, name, *args, **options)

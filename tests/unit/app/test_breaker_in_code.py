@@ -112,3 +112,9 @@ def test_an_app_without_a_plan_has_no_breakers(app):
     with pytest.raises(AppError, match="APP-033"), celeriac.breaker("smtp"):
         pytest.fail("it ran")
     plain.close()
+
+
+@pytest.mark.parametrize("settings", [{"cool_down": "3s"}, {"window": 60}, {"failures": 0}])
+def test_invalid_settings_are_refused_at_once(settings):
+    with pytest.raises(AppError, match=f"APP-038.*{next(iter(settings))} must be"):
+        celeriac.breaker("smtp", **settings)

@@ -39,12 +39,16 @@ class ConsumedMessage(FetchedKombuMessage):
     """A message that this process has consumed. Revoking it acknowledges it."""
 
 
-def make_revoke_callback(app: Celery, starts: UnusedStarts) -> Revoke:
-    """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits."""
+def make_revoke_callback(app: Celery, starts: UnusedStarts | None = None) -> Revoke:
+    """Return a callback that stores REVOKED results, notifies chords and releases the tasks' limits.
+
+    `starts` collects the start times that the tasks have booked under a rate. Ready tasks have none left.
+    """
 
     def record_tasks_as_revoked(stored: Sequence[StoredMessage]) -> Collection[str]:
         messages = [to_kombu_message(message) for message in stored]
-        starts.add(messages)
+        if starts is not None:
+            starts.add(messages)
         acks = all(isinstance(message, ConsumedMessage) for message in stored)
         try:
             return {message.headers["id"] for message in record_messages_as_revoked(app, messages, acks=acks)}

@@ -40,6 +40,9 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
         window: The period over which failures are counted.
         cool_down: How long it stays open before one call probes the service.
         on: The exceptions that count as failures.
+
+    Raises:
+        AppError: If `failures` is not a positive number, or a period is not a `timedelta`.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
         cool_down: timedelta = _DEFAULTS.cool_down,
         on: type[BaseException] | tuple[type[BaseException], ...] = Exception,
     ) -> None:
+        _require_valid_settings(name, failures, window=window, cool_down=cool_down)
         self._settings = Breaker(name=name, failures=failures, window=window, cool_down=cool_down)
         self._failure_classes = on if isinstance(on, tuple) else (on,)
 
@@ -86,6 +90,23 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
             guarded_coroutine if inspect.iscoroutinefunction(function) else guarded_function
         )
         return cast("F", wrapper)
+
+
+def _require_valid_settings(name: str, failures: object, **periods: object) -> None:
+    problems = [
+        f"{option} must be a timedelta, not {period!r}"
+        for option, period in periods.items()
+        if not isinstance(period, timedelta)
+    ]
+    if not isinstance(failures, int) or failures < 1:
+        problems.append(f"failures must be a positive whole number, not {failures!r}")
+    if problems:
+        raise AppError(
+            "APP-038",
+            f'the breaker "{name}" is invalid: {"; ".join(problems)}',
+            at="celeriac.breaker()",
+            fix="pass settings such as failures=5 and cool_down=timedelta(seconds=60)",
+        )
 
 
 def _current_flow_control() -> FlowControl:
