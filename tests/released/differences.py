@@ -129,9 +129,8 @@ EXPECTED: dict[str, Difference] = {
     "test_each_conflict_policy_keeps_one_task_and_loses_no_newer_call": Difference(
         "1 == 9", "A call that has its own id is merged."
     ),
-    "test_deferred_task_holds_no_slot_and_reset_closes_the_breaker": Difference(
-        "fine 0", "Closing a breaker releases its waiting calls at once."
-    ),
+    "test_code_samples_of_the_workflow_page_run": Difference("test_a_replay_completes_the_chord", _HELD_BACK),
+    "test_worker_logs_as_configured_in_the_plan": Difference("", 'The line "received" is logged at DEBUG.'),
     "test_runs_are_listed_found_and_shown": Difference("0 != 1", "A masked number cannot be searched for."),
     "test_tasks_are_sent_with_a_transaction_of_django": Difference("outside", _AUTOCOMMIT),
     "test_manage_py_test_uses_temporary_stores": Difference("test_missing_transaction", _AUTOCOMMIT),

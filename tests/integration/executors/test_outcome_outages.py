@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 from celery import chord
 
 from celeriac import create_app, read_plan
+from celeriac.errors import ResultsUnavailable
 from faults.redis_faults import FaultyRedis
 from support.waiting import eventually
 
@@ -148,7 +151,9 @@ def test_termination_that_cannot_be_stored_is_stored_after_the_outage(project, s
     task_id = app.send_task("shop.part", (False,)).id
     eventually((shop.folder / "started").exists)
     server.kill()
-    app.control.revoke(task_id, terminate=True)
+    # If the worker has already requeued the task, the caller finds it there, and cannot store its result either.
+    with suppress(ResultsUnavailable):
+        app.control.revoke(task_id, terminate=True)
     restart_after_the_revocation_fails(server, worker)
     eventually(lambda: app.AsyncResult(task_id).state == "REVOKED")
     assert "dead letter" not in worker.log
