@@ -218,11 +218,13 @@ class PayloadSweeper:
             return _Owner.FOUND
         if not all(gap.is_unsupported and gap.store == broker.name for gap in lookup.gaps):
             return _Owner.UNKNOWN
+        letters_queue = self._plan.letters.queue
+        if not lookup.gaps:
+            return _Owner.LOST if broker.admin.find(task_id, letters_queue) is None else _Owner.UNKNOWN
         # Where a message cannot be searched for, only an empty queue shows that it is absent.
-        queues = broker.admin.queues([self._plan.letters.queue])
-        if lookup.gaps:
-            queues += [state for state in broker.admin.queues() if not queue or state.name == DELAYED]
-            queues += broker.admin.queues([queue]) if queue else []
+        queues = broker.admin.queues([letters_queue])
+        queues += [state for state in broker.admin.queues() if not queue or state.name == DELAYED]
+        queues += broker.admin.queues([queue]) if queue else []
         is_empty = not any(state.ready or state.delayed or state.unacked for state in queues)
         return _Owner.LOST if is_empty else _Owner.UNKNOWN
 
