@@ -11,6 +11,7 @@ the end of the previous one. The wait is limited, because that one may be paused
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from copy import copy
@@ -31,6 +32,7 @@ from celeriac.message.full_queues import mark_as_accepted
 from celeriac.message.links import with_stable_ids
 from celeriac.protocols import BoundTask
 from celeriac.runtime import runtime_of
+from celeriac.security.hiding import hide_error, is_encrypted_request
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
 #: Calls the errbacks of a request, as Celery does. It takes the request, the exception and the traceback.
@@ -39,6 +41,7 @@ CallErrbacks = Callable[[Any, BaseException, Any], None]
 _EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 #: How long an errback waits for each one that precedes it.
 _TURN_S = 60.0
+_CELERY_LOGGER = logging.getLogger("celery.backends.base")
 
 
 def apply_policies_to_errbacks(app: Celery) -> None:
@@ -65,9 +68,22 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
             _warn_of_function_call(errback, "link it with .si(), or give it only the task id as a parameter")
             handlers.append(errback)
     try:
-        leave_to_celery(handlers)
+        for handler in handlers:
+            _call_handler(handler, request, error, trace)
     finally:
         leave_to_celery(_send_in_order(app, tasks, request))
+
+
+def _call_handler(handler: Signature, request: Context, error: BaseException, trace: Any) -> None:
+    """Call an errback as a function. Celery 5.6 would treat its error as the task's, and call it again."""
+    try:
+        handler(request, error, trace)
+    except Exception as failure:
+        if is_encrypted_request(request):
+            # The traceback would begin with the error of the encrypted task.
+            _CELERY_LOGGER.error("Errback %r raised %s", handler.name, hide_error(failure))  # noqa: TRY400
+        else:
+            _CELERY_LOGGER.exception("Errback %r raised an exception", handler.name)
 
 
 def _errbacks_of(app: Celery, request: Any) -> list[Signature]:

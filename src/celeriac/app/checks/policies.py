@@ -13,6 +13,7 @@ from celery.exceptions import QueueNotFound
 
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.events import emit
+from celeriac.flow.merging.equality import UnclearEquality
 from celeriac.message.arguments import is_position_in_doubt, position_of
 from celeriac.plan import Plan, Policy, matching_task_pattern
 from celeriac.plan.check import check_inheritance, check_missing_keys, check_policies, check_unused_limits
@@ -25,8 +26,6 @@ from celeriac.tasks.stages import policy_of
 
 #: How `result_backend` starts if results are messages to the thread that sent the task.
 RPC_BACKENDS = ("rpc", "celery.backends.rpc")
-#: A policy with this error is otherwise well formed, so its other problems can be reported with it.
-UNCLEAR_EQUALITY = "APP-760"
 
 
 def find_policy_problems(app: Celery) -> list[PlanError]:
@@ -42,7 +41,8 @@ def find_policy_problems(app: Celery) -> list[PlanError]:
             errors[error.message] = PlanError(
                 error.code, error.message, at=at, known=error.known, fix=error.fix
             )
-            if error.code != UNCLEAR_EQUALITY:
+            # Only then can the policy's other problems be reported too.
+            if not isinstance(error, UnclearEquality):
                 continue
         applied[name] = task
     tasks = {name: task for name, task in sorted(applied.items()) if not name.startswith("celery.")}
