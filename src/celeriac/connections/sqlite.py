@@ -57,6 +57,10 @@ class ForeignFileError(Exception):
         return "it is a different kind of database, and was left unchanged"
 
 
+class EmptyFileError(Exception):
+    """A file that may only be read has no tables yet. Another process may be about to create them."""
+
+
 class NewerFileError(Exception):
     """The file has a newer schema `version` than this release supports."""
 
@@ -134,6 +138,7 @@ def open_sqlite(
         read_only: Create and change nothing.
 
     Raises:
+        EmptyFileError: If `read_only` is set, and the file has no tables yet.
         ForeignFileError: If the file is of another kind. It is left unchanged.
         NewerFileError: If the file has a newer schema. It is left unchanged.
         sqlite3.Error: If the file cannot be opened.
@@ -189,8 +194,10 @@ def _has_expected_file_format(connection: Connection, kind: FileFormat, *, may_b
         raise NewerFileError(version)
     if application == kind.application_id:
         return True
-    if application or tables or not may_be_empty:
+    if application or tables:
         raise ForeignFileError
+    if not may_be_empty:
+        raise EmptyFileError
     return False
 
 

@@ -42,8 +42,8 @@ class SQLiteAdmin(SqlAdmin):
 
     @contextmanager
     def _read_connection(self) -> Iterator[sqlite3.Connection | None]:
-        if self._connection is None and self._location.path.exists():
-            self._connection = file.open_broker_file(self._location, read_only=True)
+        if self._connection is None:
+            self._connection = file.read_broker_file(self._location)
         with translating_errors(self._location.path):
             yield self._connection
 

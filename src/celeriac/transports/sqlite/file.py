@@ -11,6 +11,7 @@ from celeriac.connections.space import disk_is_full
 from celeriac.connections.sqlite import (
     LOCK_WAIT_S,
     Connection,
+    EmptyFileError,
     FileFormat,
     ForeignFileError,
     NewerFileError,
@@ -146,6 +147,16 @@ def _to_broker_error(error: sqlite3.Error, path: Path) -> BrokerError:
             fix=f"move it away to start afresh; `sqlite3 {shell_quote(path)} .recover` saves what can be read",
         )
     return BrokerUnavailable("BROKER-008", f"SQLite failed: {error}.", at=str(path))
+
+
+def read_broker_file(location: ParsedBrokerUrl) -> sqlite3.Connection | None:
+    """Open the broker's file for reading, or return None if no process has finished creating it."""
+    if not location.path.exists():
+        return None
+    try:
+        return open_broker_file(location, read_only=True)
+    except EmptyFileError:
+        return None
 
 
 def open_broker_file(

@@ -421,6 +421,16 @@ def test_foreign_database_is_rejected_and_not_modified(tmp_path: Path) -> None:
     assert path.read_bytes() == before
 
 
+def test_status_takes_a_file_that_is_being_created_for_an_empty_broker(
+    project: Callable[..., Project],
+) -> None:
+    shop = project(tasks=TASKS)
+    (shop.folder / ".celeriac").mkdir(exist_ok=True)
+    (shop.folder / ".celeriac" / "broker.db").touch()
+    status = shop.celeriac("status")
+    assert status.returncode == 0, status.stdout + status.stderr
+
+
 def test_worker_reports_a_corrupt_broker(project: Callable[..., Project]) -> None:
     shop = project(tasks=TASKS)
     shop.write(
