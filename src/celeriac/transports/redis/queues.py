@@ -24,6 +24,7 @@ from celeriac.transports.redis.cluster import ClusterClient
 from celeriac.transports.redis.envelope import clamped_message_priority
 from celeriac.transports.redis.errors import no_retry_policy, to_broker_error
 from celeriac.transports.redis.keys import PRIORITIES, ClusterKeyNames, KeyNames
+from celeriac.transports.redis.reading import read_many
 from celeriac.transports.redis.scripts import DECLARE, PURGE, RENEW_BINDING
 from celeriac.transports.redis.sending import DeduplicatingPublisher, MessageInserter, QueueLengthLimit
 from celeriac.transports.redis.waiting import MessageEditingMixin
@@ -135,6 +136,15 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         for (queue, exchange, binding), renewed_at in list(self._bindings_renewed_at.items()):
             if renewed_at <= due_before and queue in consumed_queues:
                 self._renew_binding(queue, exchange, binding)
+
+    def has_stock_bindings(self, exchange: str) -> bool:
+        """Return whether an exchange of temporary queues has bindings that no Celeriac process has made."""
+        commands = [
+            ("SCARD", self._binding_set_keys(exchange)[0]),
+            ("ZCARD", self._binding_deadlines_key(exchange)),
+        ]
+        bindings, own_bindings = read_many(self._server, self.keys, commands)
+        return bool(bindings > own_bindings)
 
     def _renew_binding(self, queue: str, exchange: str, binding: str) -> None:
         keys = [self._binding_deadlines_key(exchange), *self._binding_set_keys(exchange)]

@@ -23,8 +23,12 @@ from celeriac.transports.redis.reading import read_many
 from celeriac.transports.redis.scripts import RELEASE_DUE, RESTORE_STOCK
 from celeriac.transports.settings import BrokerSettings
 
-#: How often one of the processes looks for due tasks.
+#: How often one of the processes looks for due tasks, while there are stock workers.
 _EVERY_S = 2.0
+#: How often a process checks whether there are any. Some providers bill each request.
+_IDLE_EVERY_S = 5.0
+#: A stock worker without remote control cannot be seen, so a process looks for due tasks this often in any case.
+_AT_LEAST_EVERY_S = 60.0
 #: How often a process asks whether a stock worker is alive, and how long it waits for the replies.
 _ASK_EVERY_S = 30.0
 _REPLY_TIMEOUT_S = 2.0
@@ -44,6 +48,7 @@ class StockQueueUpkeep(Receiver):
         self._load_settings = load_settings
         self._connection: Any = None
         self._asked_at = -math.inf
+        self._looked_at = -math.inf
         self._loop = BackgroundLoop(
             "stock-queues",
             self._run,
@@ -59,12 +64,16 @@ class StockQueueUpkeep(Receiver):
     def stop(self) -> None:
         self._loop.stop()
 
-    def _run(self) -> None:
+    def _run(self) -> float:
         try:
             if self._connection is None:
                 self._connection = self._load_settings().create_connection(_TIMEOUT_S)
                 self._connection.ensure_connection(max_retries=0)
             channel = self._connection.default_channel
+            has_stock_workers = channel.has_stock_bindings(self._app.control.mailbox.exchange.name)
+            if not has_stock_workers and time.monotonic() - self._looked_at < _AT_LEAST_EVERY_S:
+                return _IDLE_EVERY_S
+            self._looked_at = time.monotonic()
             turn = f"{channel.global_keyprefix or ''}celeriac:upkeep"
             turn_ms = int(_EVERY_S * 900)
             if channel.dedicated_client.run_script(_TAKE_TURN, [turn], (turn_ms,)):
@@ -73,6 +82,7 @@ class StockQueueUpkeep(Receiver):
         except Exception:
             self._disconnect()
             raise
+        return _EVERY_S
 
     def _disconnect(self) -> None:
         connection = self._connection
