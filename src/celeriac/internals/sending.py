@@ -160,18 +160,23 @@ class Router(stock.Router):
         return queue if isinstance(queue, Queue) else self.expand_destination(queue)["queue"]
 
 
+#: In `send_task`, the name is followed by `args`, `kwargs`, `countdown`, `eta` and `task_id`.
+_TASK_ID_POSITION = 4
+
+
 class PreparedSendTask:
-    """An app's `send_task`, which first lets `prepare` change the options.
+    """An app's `send_task`, which first lets `prepare` see the task's name and id, and change the options.
 
     It finds the class's method at each call, because monitoring agents patch that at any time.
     """
 
-    def __init__(self, app: Any, prepare: Callable[[Any, str, dict[str, Any]], None]) -> None:
+    def __init__(self, app: Any, prepare: Callable[[Any, str, object, dict[str, Any]], None]) -> None:
         update_wrapper(self, app.send_task, updated=())
         self._app = app
         self._prepare = prepare
 
     def __call__(self, name: str, *args: Any, **options: Any) -> Any:
         """Send a task by its name."""
-        self._prepare(self._app, name, options)
+        task_id = args[_TASK_ID_POSITION] if len(args) > _TASK_ID_POSITION else options.get("task_id")
+        self._prepare(self._app, name, task_id, options)
         return type(self._app).send_task(self._app, name, *args, **options)
