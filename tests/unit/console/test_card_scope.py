@@ -9,6 +9,7 @@ from starlette.testclient import TestClient
 from applications.console import keep, letter, relax_timeouts, standalone_console
 from applications.inline_shop import Shop
 from celeriac.control.acting import ROLES, Actor
+from celeriac.control.access.audit import read_audit_log
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.control.policies.pausing import pause
 from celeriac.deadletters import CallEdit
@@ -85,6 +86,15 @@ def test_edit_is_refused_if_the_app_would_refuse_the_call(shop):
             shop.letters.edit("letter-0001", change)
     assert shop.console.post("/tasks/task-0001/replay", json={"args": "", "kwargs": ""}).is_success
     assert shop.work() == [None]
+
+
+def test_refused_edit_is_not_audited_as_a_replay(shop):
+    keep(shop.plan, letter(1, task="a", queue=shop.plan.default_queue, args=[1], kwargs={"key": "k"}))
+
+    outcome = shop.letters.replay(["letter-0001"], change=CallEdit(task="c"))
+
+    assert (outcome.done, len(outcome.failed)) == ((), 1)
+    assert {entry.verb for entry in read_audit_log(shop.plan, 10)} == {"edit"}
 
 
 def test_loser_of_two_bulk_replays_has_no_errors(shop, monkeypatch):

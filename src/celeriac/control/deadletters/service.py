@@ -440,7 +440,8 @@ class DeadLetterService:
             without = {failure.letter for failure in unedited}
             results = replayer.send(selection, queue=queue, force=force, dry_run=dry_run, without=without)
             errors = ((each, result if isinstance(result, LetterError) else None) for each, result in results)
-            if dry_run:
+            is_edit_refused = bool(without) and without.issuperset([*selection.chosen, *selection.skipped])
+            if dry_run or is_edit_refused:
                 outcome = _collect_successes_and_failures(errors, on_progress)
             else:
                 outcome = self._audit_replay(selection, errors, on_progress)
