@@ -24,6 +24,7 @@ from redis import Redis
 from released.python_names import read_python_names
 from released.releases import FIXTURES, INDEX, REPOSITORY
 from released.stored_data import (
+    KEYS,
     POSTGRES,
     POSTGRES_DUMP,
     REDIS,
@@ -62,7 +63,7 @@ def write_archive(layout: str, folder: Path, archive: Path) -> None:
     plan = _plan_with(LAYOUTS[layout])
     shutil.copytree(SHOP, folder)
     (folder / "payloads").mkdir()
-    shop = Project(folder, plan=plan, environ={"LOGNAME": "operator"})
+    shop = Project(folder, plan=plan, environ={"LOGNAME": "operator", **KEYS})
     with running_servers(folder) as urls, closing(shop):
         _fill(shop)
         if REDIS in urls:
@@ -94,6 +95,7 @@ def _fill(shop: Project) -> None:
     expected = {"pending": {}, "in order": [], "release": [["resume", *_PAUSED, "queue:stopped"]]}
     path = shop.write("expected.json", json.dumps(expected))
     run("celeriac", "up", "--", "python", "fill.py", "running")
+    run("celeriac", "schedule", "skip", "leap-day")
     run("celeriac", "pause", *_PAUSED)
     run("celeriac", "pause", "queue:stopped", "--until", "36000d")
     run("celeriac", "limits", "carrier", "--concurrency", "2")

@@ -47,6 +47,8 @@ def wait_until(condition):
 
 def store_finished_tasks():
     expected["results"] = {finish(tasks.double.delay(value)): value * 2 for value in [*range(50), LARGE_TEXT]}
+    expected["results"][finish(tasks.sealed.delay("ann", 0))] = "sealed ann 0"
+    expected["results"][finish(tasks.unrepeatable.delay("paid"))] = "paid"
     expected["chord"] = {finish(chord(map(tasks.double.s, range(8)))(tasks.count.s("first chord"))): 8}
     expected["failed"] = [finish(tasks.decline.delay(number)) for number in range(12)]
     finish(tasks.ordered.delay("bank", None))
@@ -58,6 +60,14 @@ def store_finished_tasks():
     fields = {"cron": "30 6 29 2 *", "timezone": "Europe/Lisbon", "args": [4]}
     operator.set_schedule("leap-day", celeriac.Schedule(task=tasks.double.name, jitter="5m", **fields))
     expected["schedules"] = {"leap-day": fields}
+    either = {**fields, "cron": "30 6 29 2 1", "days": "either"}
+    operator.set_schedule("february", celeriac.Schedule(task=tasks.double.name, **either))
+    expected["schedules"]["february"] = either
+
+
+def store_failed_map():
+    finish(tasks.plain.starmap([("mapped", 0), ("mapped", None)]).delay())
+    expected["letters"] += 1
 
 
 def store_discarded_call():
@@ -79,7 +89,10 @@ def store_started_tasks():
     parts = [tasks.plain.s("part", 0), tasks.plain.s("part", 1).set(queue="unread")]
     expect(chord(parts)(tasks.count.s("second chord")), "second chord", 2)
     expect(tasks.parent.delay(), "parent ended", ["plain child 0", "plain child 1"])
-    expected["also run"] = ["plain part 1", "plain child 1"]
+    expect(tasks.gatherer.delay(), "gatherer ended", ["ValueError", "plain gathered 1"])
+    wait_until(lambda: any(letter.task == tasks.plain.name for letter in operator.dead_letters()))
+    expected["letters"] += 1
+    expected["also run"] = ["plain part 1", "plain child 1", "plain gathered 1"]
     expect(tasks.receiver.delay(), "receiver ended", {"by": "ann"}, is_held=True)
     expected["release"].append(["tell", "signed", "--key", "contract", "--value", '{"by": "ann"}'])
     expect(tasks.sleeper.delay(), "sleeper ended", "('sleeper began', 3)", is_held=True)
@@ -128,6 +141,7 @@ def store_queued_tasks():
     expected["waiting"] = [result.id for result in waiting]
     delayed = [tasks.double.apply_async([number], queue="unread", countdown=CENTURY_S) for number in range(5)]
     expected["delayed"] = [result.id for result in delayed]
+    send(tasks.sealed, "ben", 0)
     expect(tasks.count.delay(LARGE_TEXT, "large argument"), "large argument", len(LARGE_TEXT))
 
 
@@ -173,13 +187,20 @@ def store_outbox_tasks():
     with celeriac.outbox(session):
         send(tasks.plain, "outbox", 0)
         send(tasks.serial, "outbox", 0)
+        send(tasks.joined, "outbox", 0)
     session.flush()
     # The session's own commit would send the tasks.
     session.connection().connection.commit()
 
 
 STAGES = {
-    "running": [store_finished_tasks, store_discarded_call, store_unstored_outcome, store_started_tasks],
+    "running": [
+        store_finished_tasks,
+        store_discarded_call,
+        store_unstored_outcome,
+        store_started_tasks,
+        store_failed_map,
+    ],
     # The errback and the map wait for only a minute, so they come just before the workers stop.
     "paused": [store_held_tasks, store_open_breaker, store_waiting_errback, store_deferred_map],
     "stopped": [

@@ -24,7 +24,8 @@ def check_stored_values():
         assert list(celeriac.read_stream(task_id, timeout=TIMEOUT_S)) == values
     for name, fields in expected.get("schedules", {}).items():
         schedule = celeriac.Operator(app).get_schedule(name)
-        assert {"cron": schedule.cron, "timezone": schedule.timezone, "args": list(schedule.args)} == fields
+        stored = {field: getattr(schedule, field) for field in fields}
+        assert stored | {"args": list(schedule.args)} == fields
     for task_id, (name, *args) in expected.get("claims", {}).items():
         assert app.tasks[name].delay(*args).id == task_id, f"{name} has lost its unique claim"
 

@@ -27,7 +27,12 @@ def define(name):
 plain, paused, serial, ordered = map(define, ("plain", "paused", "serial", "ordered"))
 limited, fair, metered, debounced = map(define, ("limited", "fair", "metered", "debounced"))
 once, joined, replaced, again = map(define, ("once", "joined", "replaced", "again"))
-guarded, paced = map(define, ("guarded", "paced"))
+guarded, paced, sealed = map(define, ("guarded", "paced", "sealed"))
+
+
+@shared_task(acks_late=False)
+def unrepeatable(value):
+    return value
 
 
 @shared_task
@@ -77,6 +82,8 @@ def receiver():
         return [line for line in ("receiver read 1", "receiver read 2") if line > (after or "")]
 
     celeriac.for_each("lines", fetch, record, key=str)
+    if not celeriac.patched("signature"):
+        record("receiver lost its marker")
     answer = celeriac.receive("signed", key="contract")
     record("receiver ended")
     return answer
@@ -89,3 +96,11 @@ def parent():
     values = celeriac.call("children", children)
     record("parent ended")
     return values
+
+
+@shared_task
+def gatherer():
+    children = group(plain.s("gathered", None), plain.s("gathered", 1).set(queue="unread"))
+    error, value = celeriac.call("children", children, return_exceptions=True)
+    record("gatherer ended")
+    return [type(error).__name__, value]
