@@ -8,8 +8,8 @@ from starlette.testclient import TestClient
 
 from applications.console import keep, letter, relax_timeouts, standalone_console
 from applications.inline_shop import Shop
-from celeriac.control.acting import ROLES, Actor
 from celeriac.control.access.audit import read_audit_log
+from celeriac.control.acting import ROLES, Actor
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.control.policies.pausing import pause
 from celeriac.deadletters import CallEdit
