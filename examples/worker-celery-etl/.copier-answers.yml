@@ -1,5 +1,5 @@
 # What this project was generated from; `celeriac new --update` reads it. Edits here are lost.
-_commit: "v0.7.0"
+_commit: "v0.8.0"
 _src_path: "celeriac"
 name: "worker-celery-etl"
 template: "etl"
@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
-  "Dockerfile": 6edea28f4f1dafa98bdf51effd0777f7e1ac52bd
+  "Dockerfile": 3850b012b7563078b73d64744ba0736d6828ff72
   "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
   "README.md": 80af31952a6292102e4af43cad63f0df2e0f6ff6
   "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a
