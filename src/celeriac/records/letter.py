@@ -22,6 +22,7 @@ State = Literal["waiting", "replaying", "replayed", "discarded"]
 STATES: tuple[State, ...] = get_args(State)
 #: The states of unresolved letters.
 OPEN: tuple[State, ...] = ("waiting", "replaying")
+RESOLVED: tuple[State, ...] = ("replayed", "discarded")
 
 
 class Letter(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,7 +30,15 @@ from sqlalchemy import (
 from celeriac.errors import RecordsError
 from celeriac.records.conditions import letter_filter_to_sql
 from celeriac.records.database import RecordsDatabase, sql_prefix_condition
-from celeriac.records.letter import FailureSummary, Letter, LetterCount, LetterFilter, State, fault_id
+from celeriac.records.letter import (
+    RESOLVED,
+    FailureSummary,
+    Letter,
+    LetterCount,
+    LetterFilter,
+    State,
+    fault_id,
+)
 from celeriac.records.letter_rows import (
     insert_letters_if_new,
     letter_from_row,
@@ -72,7 +80,7 @@ _COUNTED_BY_TIME_MAX = 500
 #: The newest unresolved letters whose messages are counted, or compared with a fault id.
 _MESSAGES_READ = 10_000
 _UNRESOLVED: tuple[State, ...] = ("waiting", "replaying")
-_IS_RESOLVED = letters.c.state.in_(("replayed", "discarded"))
+_IS_RESOLVED = letters.c.state.in_(RESOLVED)
 #: How soon the installation of the totals is attempted again after a failure.
 _INSTALL_RETRY_S = 3600.0
 #: A list does not read larger bodies.

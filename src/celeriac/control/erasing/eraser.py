@@ -151,6 +151,8 @@ class _Erasure:
                 for letter in map(letters.find, unresolved):
                     if letter.state != "discarded":
                         self._leave([letter.task_id or ""], "is being replayed, or is running its on_cancel")
+            # Without a recorder, the broker still has the letters. This deletes the resolved ones from it.
+            letters.record_queued_letters()
 
     def _erase_chords(self) -> None:
         """Delete the outcomes in the chords that can never complete, and leave the tasks whose outcomes are needed."""
