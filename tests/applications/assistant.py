@@ -35,6 +35,11 @@ class Assistant(Example):
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
+    def accept_local_broker(self) -> None:
+        """Leave the mark of an earlier `celeriac up`, without which a sender or a beat refuses the local broker."""
+        (self.folder / ".celeriac").mkdir(exist_ok=True)
+        (self.folder / ".celeriac" / "up.local").touch()
+
     def json(self, *command: str) -> Any:
         """Run a `celeriac` command, and parse its JSON output."""
         return json.loads(self.sh("celeriac", *command, "--json"))

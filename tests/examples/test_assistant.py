@@ -432,6 +432,7 @@ def test_worker_starts_at_its_base_concurrency(tmp_path, priority, uncommented, 
 def test_beat_accepts_a_schedule_file_and_does_not_write_it(tmp_path):
     assistant = new_assistant(tmp_path / "assistant", CELERY_BEAT_SCHEDULE=str(tmp_path / "schedule"))
     try:
+        assistant.accept_local_broker()
         beat = assistant.start("scripts/celery/start_beat.sh")
         beat.wait_for_log(LEADS, within=WITHIN_S)
         assert beat.stop(within=WITHIN_S) == 0
@@ -479,6 +480,7 @@ def test_an_import_that_fails_is_named_with_its_line(laptop):
 def test_stuck_task_is_explained_and_run_by_a_worker_for_all_queues(laptop):
     name = "app.tasks.cleanup.remove_old_files"
     send = "from app.tasks import cleanup; print(*(cleanup.remove_old_files.delay() for _ in range(3)))"
+    laptop.accept_local_broker()
     stuck = laptop.sh("python", "-c", send).split()
     why = laptop.sh("celeriac", "why", stuck[-1])
     assert "waiting in queue low_priority, behind 2 others. No worker consumes from that queue" in why
@@ -530,6 +532,7 @@ def test_memory_that_grows_is_found_before_the_slot_is_replaced(laptop):
 
 @pytest.mark.full
 def test_independent_stock_beat_is_reported_with_its_process(laptop):
+    laptop.accept_local_broker()
     ours = laptop.start_make("celery-beat")
     ours.wait_for_log(LEADS, within=WITHIN_S)
     assert "beat-twice" not in [it["rule"] for it in laptop.doctor()]

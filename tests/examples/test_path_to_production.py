@@ -104,7 +104,7 @@ def test_the_pages_lead_from_a_clone_to_running_services(
     build_image(home)
 
     services = YAML(typ="safe").load(home.folder / "shop/compose.yaml")["services"]
-    assert set(services) == {"web", "recorder", "redis", "postgres"}
+    assert set(services) == {"web", "beat", "recorder", "redis", "postgres"}
     assert services["web"]["stop_grace_period"] == f"{4 * 3600 + 5}s"
     environment = services["web"]["environment"]
     assert set(re.findall(r"\$\{(\w+):\?", str(environment))) == set(

@@ -34,7 +34,7 @@ def rows_of(plan: Plan) -> Iterator[Any]:
     yield [path.read_bytes() for path in (plan.folder / "large").rglob("*") if path.is_file()]
     url = plan.coordination
     if plan.state.startswith("postgres"):
-        with psycopg.connect(plan.state) as connection:
+        with psycopg.connect(plan.state.partition("?schema=")[0]) as connection:
             tables = "SELECT schemaname, tablename FROM pg_tables WHERE schemaname IN ('public', 'celeriac')"
             for schema, table in connection.execute(tables).fetchall():
                 yield from connection.execute(f'SELECT * FROM {schema}."{table}"')

@@ -122,6 +122,9 @@ def observe(
     shop = write_project(project, cells, stores, source, executor)
     worker = shop.start_celeriac("worker", "all")
     shop.start_celeriac("beat")
+    if not stores["broker"].startswith("sqlite:"):
+        # Otherwise each listing would read all dead letters from their queue again.
+        shop.start_celeriac("recorder")
     worker.wait_for_log(" ready.", within=180)
     with unavailable_broker(stores["broker"], shop.folder) as offline:
         shop.environ["CALLS_OFFLINE_BROKER"] = offline
