@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from celeriac.console.context import ConsoleContext
 from celeriac.console.page import ActionResult, ActionRoute, PageRequest
-from celeriac.console.task_data import find_task_dead_letters
+from celeriac.console.pages.task_data import find_task_dead_letters
 from celeriac.control.access.audit import read_audit_log
 from celeriac.errors import CeleriacError
 from celeriac.records import AuditEntry

@@ -1,4 +1,4 @@
-"""The route table. Each module defines the pages and actions of one section."""
+"""The route table, which lists the pages and actions of each section."""
 
 from celeriac.console.page import ConsoleSection
 from celeriac.console.pages import (

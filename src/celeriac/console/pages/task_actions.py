@@ -15,7 +15,7 @@ from celeriac.console.page import (
     PageRequest,
 )
 from celeriac.console.pages.task import task_page_path
-from celeriac.console.task_data import StoredTaskData
+from celeriac.console.pages.task_data import StoredTaskData
 from celeriac.control import cancelling
 from celeriac.control.acting import audited_action
 from celeriac.control.actions import rerunning, rescheduling, skipping
