@@ -45,6 +45,19 @@ def test_carried_call_is_refused_only_if_json_would_change_it(make_shop: MakeSho
     shop.work(lambda: intact in shop.ran)
 
 
+@pytest.mark.parametrize("has_dependency", [False, True])
+def test_chain_of_lazy_groups_can_be_sent(make_shop: MakeShop, has_dependency: bool) -> None:
+    shop = make_shop()
+    shop.app.set_current()
+    options = {"after": shop.b.delay("first")} if has_dependency else {}
+    levels = [group(map(shop.a.si, [[level, 0], [level, 1]])) for level in range(4)]
+
+    chain(*levels, shop.b.si("last")).apply_async(**options)
+
+    ran = shop.work(lambda: "last" in shop.ran)
+    assert [call[0] for call in ran if isinstance(call, list)] == [0, 0, 1, 1, 2, 2, 3, 3]
+
+
 def test_carried_call_without_pickle_travels_as_json(make_shop: MakeShop) -> None:
     shop = make_shop(b=PICKLE)
     chain(shop.b.si((1, 2)), shop.a.si((3, 4))).delay()
