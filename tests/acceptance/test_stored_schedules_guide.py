@@ -42,8 +42,10 @@ def test_the_guide_works(broker, project, request, eventually):
     for name, text in re.findall(r"`([\w.]+)`:\n\n```\w+\n(.*?)```", GUIDE.read_text(), re.DOTALL):
         if url:
             text = text.replace('name = "shop"', f'name = "shop"\nbroker = "{url}"')  # noqa: PLW2901
-        # Without `[beat]`, `up` must add one.
-        shop.write(name, text.partition("[beat]")[0])
+        if name == "celeriac.toml":
+            # This test reads the task's return value from the log, which hides it by default.
+            text += '[records]\narguments = "full"\n'  # noqa: PLW2901
+        shop.write(name, text)
     up = shop.start("celeriac", "up")
     shop.write("client.py", CLIENT)
     client = shop.run(sys.executable, "client.py")

@@ -56,7 +56,9 @@ def all_tasks_of_canvases(signatures: object) -> Iterator[Mapping[str, Any]]:
     while pending:
         step = pending.pop()
         if isinstance(step, list | tuple):
-            pending.extend(step)  # With a lazy group, `+=` would turn the list into one of Celery's lazy lists.
+            pending.extend(
+                step
+            )  # With a lazy group, `+=` would turn the list into one of Celery's lazy lists.
         elif isinstance(step, Mapping) and isinstance(options := step.get("options"), Mapping):
             pending.append(options.get("chain"))
             if not step.get("subtask_type"):

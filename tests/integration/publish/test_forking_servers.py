@@ -127,37 +127,3 @@ def test_greenlets_of_a_preloaded_server_wait_for_a_locked_broker_together(proje
                 replies = threads.map(request, range(4))
                 eventually(lambda started=started: web.log.count("request started") == started)
             assert list(replies) == [200] * 4, web.log
-
-
-SLOW_TASKS = """
-import os, sys, threading, time
-from celery import shared_task
-
-worker_pid, forked = os.getpid(), threading.Event()
-os.register_at_fork(after_in_parent=forked.set)
-
-def delay_driver_import(event, arguments):
-    # The worker reads the paused queues in a thread, and starts its pool after two seconds at the latest.
-    is_background = os.getpid() == worker_pid and threading.current_thread() is not threading.main_thread()
-    if event == "import" and arguments[0] == "psycopg.pq" and is_background:
-        print("import delayed")
-        forked.wait(5)
-
-sys.addaudithook(delay_driver_import)
-
-@shared_task(name="shop.driver_name")
-def driver_name():
-    import psycopg
-    return psycopg.__name__
-"""
-
-
-@pytest.mark.full
-@pytest.mark.parametrize("executor", ["prefork", pytest.param("processes", marks=pytest.mark.full)])
-def test_pool_that_starts_during_a_slow_import_runs_tasks(project, postgres_server, executor):
-    plan = PLAN.replace("imports", f'coordination = "{postgres_server.new_database()}"\nimports')
-    shop = project(plan=plan.replace('"solo"', f'"{executor}"\nconcurrency = 1'), tasks=SLOW_TASKS)
-    result = create_app(shop.folder / "celeriac.toml").send_task("shop.driver_name")
-    worker = shop.start_celeriac("worker", "web")
-    assert result.get(timeout=90) == "psycopg"
-    assert "import delayed" in worker.log

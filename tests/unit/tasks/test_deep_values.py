@@ -18,7 +18,8 @@ def nested(wrap, depth: int) -> object:
 
 CYCLE: dict[str, object] = {}
 CYCLE["headers"] = CYCLE
-DEEP = nested(lambda inner: [inner], 20_000)
+# Python 3.14 recurses for as long as the stack has room.
+DEEP = nested(lambda inner: [inner], 200_000)
 UNIQUE = Policy(unique=Unique())
 
 
