@@ -15,8 +15,10 @@ async ({ runsAxe }) => {
     for (const list of shown("main :is(table, ol, ul, dl, pre)")) {
       if (list.offsetHeight > MAX_LIST_PX) faults.push(`${list.offsetHeight} px tall: ${describe(list)}`);
     }
+    // An approver must see what the task will do.
+    const mayCutArguments = !document.querySelector("h1").textContent.startsWith("Approvals");
     for (const cell of shown("td, td > div").filter((each) => /endpoint/.test(each.textContent) && !each.querySelector("div"))) {
-      if (cell.offsetHeight > 3 * parseFloat(getComputedStyle(cell).lineHeight)) faults.push(`long arguments: ${describe(cell)}`);
+      if (mayCutArguments && cell.offsetHeight > 3 * parseFloat(getComputedStyle(cell).lineHeight)) faults.push(`long arguments: ${describe(cell)}`);
     }
   }
 
