@@ -56,15 +56,29 @@ def all_tasks_of_canvases(signatures: object) -> Iterator[Mapping[str, Any]]:
     while pending:
         step = pending.pop()
         if isinstance(step, list | tuple):
-            pending.extend(
-                step
-            )  # With a lazy group, `+=` would turn the list into one of Celery's lazy lists.
+            # With a lazy group, `+=` would turn the list into one of Celery's lazy lists.
+            pending.extend(step)
         elif isinstance(step, Mapping) and isinstance(options := step.get("options"), Mapping):
             pending.append(options.get("chain"))
             if not step.get("subtask_type"):
                 yield step
             elif isinstance(parts := step.get("kwargs"), Mapping):
                 pending += map(parts.get, ("tasks", "header", "body"))
+
+
+def remove_bodies_from_headers(signature: Any) -> None:
+    """Remove the copies of their body from the headers of the chords in a canvas that will be sent later.
+
+    Before Celery 5.7, each header task has one, so a message grows with the product of the sizes of nested headers.
+    Celery adds them again when it sends a header.
+    """
+    if isinstance(signature, CHAIN):
+        for step in signature.tasks:
+            remove_bodies_from_headers(step)
+    elif isinstance(signature, CHORD) and isinstance(signature.tasks, group):
+        for part in (signature.tasks, *signature.tasks.tasks):
+            part["options"].pop("chord", None)
+        remove_bodies_from_headers(signature.body)
 
 
 def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:

@@ -6,7 +6,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from functools import lru_cache, partial
 from types import FrameType
 from typing import Any
@@ -306,31 +306,6 @@ def wrap_errback_calls(app: Any, wrapper: Callable[..., None]) -> None:
     app._get_backend = lambda: wrap(create_backend())
     if app._backend is not None:
         wrap(app._backend)
-
-
-def keep_order_of_nested_groups(applies_to: Callable[[Celery], bool]) -> None:
-    """Keep Celery from reversing a group inside another one when it freezes that, as it does with a chord's header.
-
-    The order is lost before Celery calls the app, so this replaces a method of the class. Other apps are unaffected.
-    """
-    group: Any = stock.group
-    freeze_members = group._freeze_unroll
-    if freeze_members.__module__ == __name__:
-        return
-
-    def flatten(members: Iterable[Any]) -> Iterator[Any]:
-        for member in members:
-            if isinstance(member, dict) and member.get("subtask_type") == "group":
-                yield from flatten(member["kwargs"]["tasks"])
-            else:
-                yield member
-
-    def freeze_in_order(self: Any, *args: Any, **kwargs: Any) -> Any:
-        if applies_to(resolve_app_proxy(self.app)):
-            self = group(list(flatten(self.tasks)), app=self._app)
-        return freeze_members(self, *args, **kwargs)
-
-    group._freeze_unroll = freeze_in_order
 
 
 def is_called_as_function(errback: Any) -> bool:

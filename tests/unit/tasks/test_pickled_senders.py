@@ -52,7 +52,7 @@ def test_chain_of_lazy_groups_can_be_sent(make_shop: MakeShop, has_dependency: b
     options = {"after": shop.b.delay("first")} if has_dependency else {}
     levels = [group(map(shop.a.si, [[level, 0], [level, 1]])) for level in range(4)]
 
-    chain(*levels, shop.b.si("last"), app=shop.app).apply_async(**options)
+    chain(*levels, shop.b.si("last")).apply_async(**options)
 
     ran = shop.work(lambda: "last" in shop.ran)
     assert [call[0] for call in ran if isinstance(call, list)] == [0, 0, 1, 1, 2, 2, 3, 3]
