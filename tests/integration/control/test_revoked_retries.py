@@ -111,12 +111,12 @@ def test_revoked_task_does_not_continue_on_a_new_worker(shop: Project, app: Any)
 
 @pytest.mark.parametrize("shop", ["rabbitmq-processes", "rabbitmq-threads"], indirect=True)
 @pytest.mark.full
-def test_revocation_travels_with_the_message_if_each_machine_has_its_own_store(
-    shop: Project, app: Any
-) -> None:
+def test_revocation_travels_with_the_message_if_the_store_is_lost(shop: Project, app: Any) -> None:
     revoked, kept = revoke_and_replace_worker(shop, app, WAYS[:2])
     plan = (shop.folder / "celeriac.toml").read_text()
     shop.write("celeriac.toml", plan.replace("[queues.", 'coordination = "sqlite:///other.db"\n[queues.'))
+    forgotten = shop.celeriac("move", "--coordination", "--forget")
+    assert forgotten.returncode == 0, forgotten.stderr
     shop.start_celeriac("worker", "web")
     eventually(lambda: all(result.ready() for result in (*revoked, kept)), within=90)
     assert [result.state for result in (*revoked, kept)] == ["REVOKED"] * 2 + ["SUCCESS"]

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from contextlib import closing
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from celery.states import READY_STATES
+from kombu.utils.encoding import ensure_bytes
 
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.explaining.verdict import Verdict, VerdictText, dead_letter_replay_hint, suggest_why
 from celeriac.control.listing.job_progress import JobProgress
-from celeriac.errors import BrokerError
+from celeriac.errors import BrokerError, CeleriacError
+from celeriac.message import TaskMessage
 from celeriac.message.canvas import callback_ids, upcoming_stage_ids, upcoming_task_ids
+from celeriac.pending import PendingStore
 from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
@@ -53,8 +57,13 @@ def find_letter_by_id_prefix(plan: Plan, name: str) -> Letter | None:
         return records.get(ids[0]) if len(ids) == 1 else None
 
 
-def find_group_members_and_predecessors(plan: Plan, name: str) -> GroupMembersAndPredecessors:
-    """Search the dead letters, the history and a searchable broker for the tasks that are related to an id."""
+def find_group_members_and_predecessors(
+    plan: Plan, name: str, other_stores: Iterable[PendingStore]
+) -> GroupMembersAndPredecessors:
+    """Search the dead letters, the history and a searchable broker for the tasks that are related to an id.
+
+    If they have none, every message of `other_stores` is read.
+    """
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
         letters = records.find(LetterFilter(mentions=name, states=_WAITING), limit=_MAX_RELATED)
     members: dict[str, Letter | None] = {}
@@ -83,9 +92,19 @@ def find_group_members_and_predecessors(plan: Plan, name: str) -> GroupMembersAn
     with closing(RunStore(plan.state, plan.folder)) as runs:
         for record in runs.find(RunFilter(group_id=name), _MAX_RELATED):
             members.setdefault(record.run.task_id, None)
+    if not members and not before:
+        for message in _read_available_messages(other_stores):
+            body = ensure_bytes(message.body)
+            add_if_member_or_predecessor(message.id, message.headers.get("group"), body, None)
     return GroupMembersAndPredecessors(
         before=tuple(before), if_failed=bool(before) and all(before.values()), members=members
     )
+
+
+def _read_available_messages(stores: Iterable[PendingStore]) -> Iterator[TaskMessage]:
+    for store in stores:
+        with suppress(CeleriacError):  # The search for the task itself has reported this store.
+            yield from store.messages()
 
 
 def read_canvas_ids(group: str | None, body: bytes) -> set[str]:
