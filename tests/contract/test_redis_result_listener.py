@@ -67,7 +67,6 @@ def test_single_result_needs_no_other_request_or_thread(app, monkeypatch):
 
 @pytest.mark.usefixtures("without_rereads")
 def test_threads_groups_and_coroutines_share_one_connection(app, client, eventually):
-    earlier = {each["id"] for each in client.client_list("pubsub")}
     with ThreadPoolExecutor(5) as threads:
         waits = [
             *(threads.submit(lambda name=name: app.AsyncResult(name).get()) for name in "aab"),
@@ -76,7 +75,9 @@ def test_threads_groups_and_coroutines_share_one_connection(app, client, eventua
         ]
         try:
             eventually(lambda: all(subscribers(app, name) for name in "abcd"))
-            assert len({each["id"] for each in client.client_list("pubsub")} - earlier) == 1
+            # The connection may be that of an earlier test, so this counts its channels.
+            assert [subscribers(app, name) for name in "abcd"] == [1, 1, 1, 1]
+            assert max(int(each["sub"]) for each in client.client_list("pubsub")) >= 4
         finally:
             for name in "abcd":
                 app.backend.mark_as_done(name, name)
