@@ -17,7 +17,7 @@ from collections.abc import Callable
 from copy import copy
 from typing import Any, cast
 
-from celery import Celery
+from celery import Celery, uuid
 from celery.app.task import Context
 from celery.canvas import Signature
 from celery.exceptions import Reject
@@ -113,15 +113,21 @@ def _message_of(signature: Any) -> TaskMessage:
 def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list[Signature]:
     """Send errbacks, and return those that could not be sent."""
     unsent = []
+    sent: list[AsyncResult] = []
     sequence: list[AsyncResult] = []
     for errback in errbacks:
         is_in_sequence = _is_function_call(app, errback)
         result = _try_to_send(app, errback, request, sequence if is_in_sequence else [])
         if result is None:
             unsent.append(errback)
-        elif is_in_sequence and not isinstance(result, EagerResult):
+        elif not isinstance(result, EagerResult):
             # A duplicate that was dropped has an eager result, and no end to wait for.
-            sequence.append(result)
+            sent.append(result)
+            if is_in_sequence:
+                sequence.append(result)
+    if sent and (parent := app.current_worker_task):
+        # Celery sends errbacks as a group, which callers find in the `children` of a failed chord's result.
+        parent.add_trail(app.GroupResult(uuid(), sent))
     return unsent
 
 
@@ -139,6 +145,7 @@ def _try_to_send(
         message.until = time.time() + len(earlier) * _TURN_S
         options["after"] = earlier[-1]
     send: Callable[..., AsyncResult] = errback.apply_async
+    options["add_to_parent"] = False
     try:
         if _is_function_call(app, errback) and not _has_worker(app, errback):
             _warn_of_function_call(errback, "route it to a queue that a pool of the plan consumes")
