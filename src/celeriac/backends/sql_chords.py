@@ -64,7 +64,9 @@ class SqlChordStore:
 
     def set_expected_size(self, group_id: str, size: int, note: bytes = b"") -> None:
         with self._database.transaction() as execute:
-            self._upsert_chord_column(execute, group_id, "size", size, "excluded.size")
+            # In Celery 5.5 and 5.6, a group that ends a chain in the header later reports its own, smaller size.
+            larger = "CASE WHEN c.size > excluded.size THEN c.size ELSE excluded.size END"
+            self._upsert_chord_column(execute, group_id, "size", size, larger)
             if note:
                 execute(
                     f"INSERT INTO {self._groups} (group_id, payload, expires_at) "

@@ -7,6 +7,9 @@ import json
 import pytest
 from celery import chain, chord, group, signature
 
+from celeriac import Operator, Policy
+from celeriac.control.explaining.why import explain
+from celeriac.control.policies.pausing import pause
 from support.messages import take_all
 
 #: A digit is a group of that size, "t" a task, and two of them together a chord.
@@ -77,17 +80,66 @@ def test_each_level_runs_once_with_the_previous_results(make_shop, shape, form):
 
 
 @pytest.mark.parametrize("failing_level", [0, 1])
-@pytest.mark.parametrize("shape", ["2 2", "2 2 2", "22 2t"])
-def test_failure_stops_the_later_levels_and_calls_the_errback(make_shop, shape, failing_level):
+@pytest.mark.parametrize("shape", ["2 2", "2 2 2", "22 2t", "2 2 2 2 t"])
+def test_failure_stops_the_later_levels_and_calls_the_errback_once(make_shop, shape, failing_level):
     shop = make_shop()
     levels = Levels(shop, failing=(failing_level, 0))
 
     result = chain(*levels.build(shape)).on_error(shop.b.si("errback")).delay()
 
     ran = shop.work()
-    assert "errback" in ran
+    assert ran.count("errback") == 1
     assert max(run[0] for run in ran if run != "errback") == failing_level
     assert result.failed()
+
+
+@pytest.mark.parametrize("place", ["alone", "before a step", "in a header"])
+@pytest.mark.parametrize("shape", ["t 2", "2 2", "2 2 2", "22 22"])
+def test_replaced_task_gets_the_results_of_the_final_group(make_shop, shape, place):
+    shop = make_shop()
+    levels = Levels(shop)
+
+    def plan(self):
+        return self.replace(chain(*levels.build(shape)))
+
+    def echo(value):
+        return value
+
+    replaced, echoed = shop.task(plan, bind=True).s(), shop.task(echo).s
+    workflows = {
+        "alone": lambda: replaced,
+        "before a step": lambda: replaced | echoed(),
+        "in a header": lambda: chord([replaced, echoed("other")], echoed()),
+    }
+    result = workflows[place]().delay()
+
+    assert shop.work() == levels.expected_runs()
+    expected = levels.result_of(len(levels.sizes) - 1)
+    assert result.get(timeout=5) == ([expected, "other"] if place == "in a header" else expected)
+
+
+@pytest.mark.parametrize("paused_level", [0, 1, 2])
+@pytest.mark.parametrize("form", ["groups", "after a task", "then a task", "in a header"])
+def test_workflow_can_be_explained_and_cancelled_at_each_level(make_shop, form, paused_level):
+    shop = make_shop(Policy(concurrency=1))
+    shop.app.set_current()
+    pause(shop.plan, lambda: shop.app, ["task:a"])
+    tasks = [shop.a if level == paused_level else shop.b for level in range(3)]
+    groups = [group(task.si(level), task.si(level)) for level, task in enumerate(tasks)]
+    workflows = {
+        "groups": lambda: chain(*groups),
+        "after a task": lambda: chain(shop.b.si(-1), *groups),
+        "then a task": lambda: chain(*groups, shop.b.si(3)),
+        "in a header": lambda: chord([chain(*groups, shop.b.si(3)), shop.b.si(-1)], shop.b.si(4)),
+    }
+    result = workflows[form]().delay()
+    shop.work(until=lambda: len(shop.blocked()) == 2)
+
+    assert explain(shop.plan, shop.app, result.id).verdict != "unknown"
+    Operator(shop.app).cancel(result.id)
+
+    assert shop.blocked() == []
+    assert max(shop.work(), default=-1) < paused_level
 
 
 def test_message_grows_with_the_sum_of_the_levels_and_not_their_product(make_shop):
