@@ -19,8 +19,8 @@ import celeriac
 from servers.redis_server import running_redis
 from support.waiting import eventually
 
-#: The last commit of 0.4, which neither releases keys nor knows that others do.
-PREVIOUS_RELEASE = "39c51df0"
+#: 0.7.0, the oldest release that can run beside this one.
+PREVIOUS_RELEASE = "f7172109"
 HOUR_S, MONTH_S = 3600, 30 * 86_400
 PLAN = """
 [celeriac]
@@ -192,9 +192,7 @@ def make(request, project, tmp_path) -> Iterator:
             outbox = f"sqlite:///{tmp_path}/app.db"
             if shares_outbox:
                 outbox = request.getfixturevalue("postgres_server").new_database()
-            # In a new database, 0.4 would otherwise keep its stores in another schema than ours.
-            schema = "?schema=celeriac" if broker == "postgres" else ""
-            plan = PLAN.format(broker=url + schema, coordination=coordination + schema, outbox=outbox)
+            plan = PLAN.format(broker=url, coordination=coordination, outbox=outbox)
             return Shop(project(plan=plan + more, tasks=TASKS), url, tmp_path, redis_urls)
 
         yield make_shop
