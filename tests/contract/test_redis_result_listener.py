@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from celery import Celery
+from celery import Celery, uuid
 from celery.exceptions import TimeoutError  # noqa: A004
 from celery.result import GroupResult
 
@@ -67,21 +67,22 @@ def test_single_result_needs_no_other_request_or_thread(app, monkeypatch):
 
 @pytest.mark.usefixtures("without_rereads")
 def test_threads_groups_and_coroutines_share_one_connection(app, client, eventually):
+    # The connection of an earlier test may still be subscribed to that test's ids.
+    a, b, c, d = ids = [uuid() for _ in range(4)]
     with ThreadPoolExecutor(5) as threads:
         waits = [
-            *(threads.submit(lambda name=name: app.AsyncResult(name).get()) for name in "aab"),
-            threads.submit(lambda: GroupResult("group", list(map(app.AsyncResult, "bc")), app=app).get()),
-            threads.submit(lambda: asyncio.run(celeriac.result_of(app.AsyncResult("d")))),
+            *(threads.submit(lambda name=name: app.AsyncResult(name).get()) for name in (a, a, b)),
+            threads.submit(lambda: GroupResult("group", list(map(app.AsyncResult, (b, c))), app=app).get()),
+            threads.submit(lambda: asyncio.run(celeriac.result_of(app.AsyncResult(d)))),
         ]
         try:
-            eventually(lambda: all(subscribers(app, name) for name in "abcd"))
-            # The connection may be that of an earlier test, so this counts its channels.
-            assert [subscribers(app, name) for name in "abcd"] == [1, 1, 1, 1]
-            assert max(int(each["sub"]) for each in client.client_list("pubsub")) >= 4
+            eventually(lambda: all(subscribers(app, name) for name in ids))
+            assert [subscribers(app, name) for name in ids] == [1, 1, 1, 1]
+            assert max(int(each["sub"]) for each in client.client_list("pubsub")) >= len(ids)
         finally:
-            for name in "abcd":
+            for name in ids:
                 app.backend.mark_as_done(name, name)
-    assert [wait.result() for wait in waits] == ["a", "a", "b", ["b", "c"], "d"]
+    assert [wait.result() for wait in waits] == [a, a, b, [b, c], d]
 
 
 @pytest.mark.usefixtures("without_rereads")
