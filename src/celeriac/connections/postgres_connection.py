@@ -331,10 +331,16 @@ class AutocommitConnection(PostgresConnection):
         self.commit()
 
     def rollback(self) -> None:
-        # psycopg's method would also deallocate the statements that `fetch_value` has prepared.
+        # psycopg's method would also deallocate every statement, and each would have to be prepared again.
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             self.pgconn.send_query(b"ROLLBACK")
             self._wait_for_result()
+
+    def _deallocate(self, name: bytes | None) -> Generator[Any, Any, None]:
+        # psycopg deallocates every statement after a DROP, an ALTER or a rollback to a savepoint, including ours.
+        yield from super()._deallocate(name)
+        if name is None:
+            self._statement_names.clear()
 
     def use_schema(self, schema: str | None) -> None:
         """Make unqualified names refer to a schema, or to the default one. Behind a pooler, this does nothing."""

@@ -272,3 +272,27 @@ def test_engine_leaves_nothing_behind_on_the_connection_of_the_results(postgres_
             assert session.execute("SELECT to_regclass('uncommitted')").fetchone() == (None,)
             assert session.autocommit
     sql.close_engine(engine)
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        ("SAVEPOINT attempt", "ROLLBACK TO SAVEPOINT attempt"),
+        ("CREATE TABLE scratch ()", "ALTER TABLE scratch ADD COLUMN size int"),
+        ("DROP TABLE IF EXISTS scratch",),
+    ],
+    ids=["savepoint", "alter", "drop"],
+)
+def test_frequent_statement_still_runs_after_psycopg_has_deallocated_it(postgres_url, tmp_path, statements):
+    engine = open_engine(postgres_url, tmp_path)
+    with closing(PostgresDatabase(postgres_url)) as results:
+        with results._session() as session:
+            session.execute("SELECT 1", prepare=True)
+            pid = session.fetch_value("SELECT pg_backend_pid()")
+        with sql.open_connection(engine) as connection:
+            for statement in statements:
+                connection.exec_driver_sql(statement)
+        with results._session() as session:
+            assert session.execute("SELECT count(*) FROM pg_prepared_statements").fetchone() == (0,)
+            assert session.fetch_value("SELECT pg_backend_pid()") == pid
+    sql.close_engine(engine)
