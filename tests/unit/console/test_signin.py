@@ -4,10 +4,12 @@ import json
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from operator import attrgetter
 from urllib.parse import parse_qsl, urlsplit
 
 import httpx
 import pytest
+from authlib.oauth2.rfc6749 import OAuth2Request
 from joserfc import jwt
 from joserfc.jwk import ECKey
 from msgspec.structs import replace
@@ -33,7 +35,10 @@ USERS = [
 
 @pytest.fixture(scope="module")
 def issuer():
-    with run_server_in_thread(user_claims=USERS) as server:
+    with run_server_in_thread(user_claims=USERS) as server, pytest.MonkeyPatch.context() as patch:
+        # The mock still reads these attributes, which Authlib 1.10 has moved.
+        for name in ("redirect_uri", "data"):
+            patch.setattr(OAuth2Request, name, property(attrgetter(f"payload.{name}")), raising=False)
         yield f"http://localhost:{server.server_port}"
 
 
@@ -169,7 +174,7 @@ def test_unreachable_provider_is_reported(console):
 
 
 class StandIn(ThreadingHTTPServer):
-    """A provider that signs in one user without asking, and can give itself the name of a real one."""
+    """A provider that signs in one user without asking, and can give itself another name."""
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), StandInHandler)
@@ -268,19 +273,19 @@ def test_a_provider_that_refuses_every_scope_ends_the_sign_in(console, stand_in)
 
 
 @pytest.mark.parametrize(
-    ("name", "claims", "entry", "is_admitted"),
+    ("claims", "entry", "is_admitted"),
     [
-        ("https://accounts.google.com", {"hd": "shop.example"}, "@Shop.example", True),
-        ("https://accounts.google.com", {}, "@shop.example", False),
-        ("accounts.google.com", {"hd": "other.example"}, "@shop.example", False),
-        ("https://accounts.google.com", {}, "vic@shop.example", True),
-        ("https://accounts.google.com", {"email": "vic@gmail.com"}, "@gmail.com", True),
+        ({"hd": "shop.example"}, "@Shop.example", True),
+        ({}, "@shop.example", False),
+        ({"hd": "other.example"}, "@shop.example", False),
+        ({}, "vic@shop.example", True),
+        ({"email": "vic@gmail.com"}, "@gmail.com", True),
     ],
 )
 def test_a_domain_admits_only_the_google_accounts_that_it_manages(
-    console, stand_in, name, claims, entry, is_admitted
+    console, stand_in, monkeypatch, claims, entry, is_admitted
 ):
-    stand_in.issuer = name
+    monkeypatch.setattr(signin, "_GOOGLE_ISSUERS", (stand_in.url,))
     stand_in.claims |= claims
     client = console(issuer=stand_in.url, allow=(entry,))
     response = sign_in_at(stand_in, client)
@@ -288,10 +293,30 @@ def test_a_domain_admits_only_the_google_accounts_that_it_manages(
     assert ("is not managed by shop.example" in response.text) != is_admitted
 
 
-def test_a_personal_google_account_loses_its_session_when_only_its_domain_is_still_allowed(console, stand_in):
-    stand_in.issuer = "https://accounts.google.com"
+def test_a_personal_google_account_loses_its_session_when_only_its_domain_is_still_allowed(
+    console, stand_in, monkeypatch
+):
+    monkeypatch.setattr(signin, "_GOOGLE_ISSUERS", (stand_in.url,))
     before = console(issuer=stand_in.url, allow=("vic@shop.example",))
     after = console(issuer=stand_in.url, allow=("@shop.example",))
     sign_in_at(stand_in, before)
     after.cookies = before.cookies
     assert (before.get("/audit").status_code, after.get("/audit").status_code) == (200, 401)
+
+
+@pytest.mark.parametrize("name", ["https://accounts.google.com", "accounts.google.com"])
+def test_google_is_recognized_by_both_of_its_names(name):
+    assert signin._domain_of_account({"iss": name}, "vic@shop.example") == "gmail.com"
+
+
+def test_a_provider_with_another_issuer_is_reported(console, stand_in):
+    stand_in.issuer = f"{stand_in.url}/tenant"
+    answer = console(issuer=stand_in.url).get("/signin")
+    assert (answer.status_code, "CONSOLE-075" in answer.text) == (503, True)
+
+
+@pytest.mark.parametrize(("in_plan", "at_provider"), [("/", ""), ("", "/")])
+def test_a_final_slash_of_the_issuer_makes_no_difference(console, stand_in, in_plan, at_provider):
+    stand_in.issuer = stand_in.url + at_provider
+    client = console(issuer=stand_in.url + in_plan, allow=("*",))
+    assert sign_in_at(stand_in, client).headers["location"] == f"{URL}/queues"
