@@ -128,11 +128,10 @@ def create_borrowing_engine(
     @event.listens_for(engine, "begin")
     def apply_local_settings(connection: Connection) -> None:
         driver: Any = connection.connection.driver_connection
-        settings = [
-            *driver.list_local_settings(driver.schema),
-            not connection.get_execution_options().get("sets_lock_timeout") and _SET_LOCK_TIMEOUT,
-        ]
-        if any(settings) and not driver.autocommit:
-            connection.exec_driver_sql("; ".join(filter(None, settings)).replace("%", "%%"))
+        settings = list(driver.list_local_settings(driver.schema))
+        if not connection.get_execution_options().get("sets_lock_timeout"):
+            settings.append(_SET_LOCK_TIMEOUT)
+        if settings and not driver.autocommit:
+            connection.exec_driver_sql("; ".join(settings).replace("%", "%%"))
 
     return engine

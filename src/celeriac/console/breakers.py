@@ -86,9 +86,9 @@ def list_breaker_rows(
         masked = privacy.visible(report)
         name = report.name if report.is_in_plan else masked.name
         is_shared = report.key is None and report.open_keys is None
-        groups[report.name, is_shared].append(
-            BreakerRow(**asdict(masked) | {"name": name}, id=make_id(report))
-        )
+        fields = asdict(masked)
+        fields["name"] = name
+        groups[report.name, is_shared].append(BreakerRow(**fields, id=make_id(report)))
     # The order of hidden keys must not follow their values.
     return [row for rows in groups.values() for row in sorted(rows, key=_total_first)]
 

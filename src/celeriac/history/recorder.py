@@ -111,9 +111,15 @@ class RunRecorder:
             self._write_buffered_events(is_last=True)
             self._log_dropped_event_counts()
         finally:
+            errors: tuple[type[Exception], ...] = (
+                OperationalError,
+                BrokerUnavailable,
+                OSError,
+                *connection.connection_errors,
+            )
             try:
                 connection.release()
-            except (OperationalError, BrokerUnavailable, OSError, *connection.connection_errors):
+            except errors:
                 connection.collect()
 
     def _event_queue(self, channel: Any) -> Queue:

@@ -96,7 +96,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     @staticmethod
     def from_message(message: TaskMessage, state: PendingState, store: str, **details: Any) -> PendingTask:
         """Describe a message. `details` are the fields that only its store knows, or knows better."""
-        own = {
+        own: dict[str, Any] = {
             "id": message.id,
             "task": message.name or None,
             "queue": message.queue,

@@ -53,7 +53,7 @@ def move_messages_between_brokers(
     connection: Any = source.connection_for_read()
     connection.transport_options = {**connection.transport_options, "takes_early": True}
     with closing(SharedPublisher(target)) as publisher:
-        errors = (
+        errors: tuple[type[BaseException], ...] = (
             KombuError,
             *publisher.broker_error_types,
             *connection.connection_errors,

@@ -157,8 +157,10 @@ def _list_parts(group: LimitGroup, make_key_id: Callable[[str, str], str]) -> Li
     for part in (*group.parts[:_MAX_PARTS], *notable[:_MAX_LIMITS]):
         key_id = make_key_id(group.total.name, part.key) if part.key else None
         rows.append(LimitRow(**asdict(part), key_id=key_id))
-    unlisted = group.unlisted_parts + len(group.parts) - len(rows)
-    return ListedLimit(**asdict(group) | {"parts": tuple(rows), "unlisted_parts": unlisted})
+    fields = asdict(group)
+    fields["parts"] = tuple(rows)
+    fields["unlisted_parts"] = group.unlisted_parts + len(group.parts) - len(rows)
+    return ListedLimit(**fields)
 
 
 def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:

@@ -44,10 +44,10 @@ def summarize_groups(connection: Connection, place: int) -> list[tuple[Any, ...]
             remaining = _row.task_group > group
 
 
-def _summarize_page(remaining: ColumnElement[bool], place: int) -> Select[Any]:
+def _summarize_page(remaining: ColumnElement[bool], place: int) -> Select[Any, int, Any, int]:
     key = _row.task_group, _row.place
     page = select(*key).where(IS_PARKED, remaining).order_by(*key).limit(COUNTED_MAX + 1).subquery().c
-    totals: Select[Any] = select(
+    totals = select(
         page.task_group, func.count(), func.min(page.place), func.count().filter(page.place <= place)
     )
     return totals.group_by(page.task_group).order_by(page.task_group)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, exists, func, or_, select
@@ -84,9 +84,8 @@ class SqlPermitReader:
             for names in split_into_chunks([row[0] for row in found]):
                 for state in (RUNNING, RESERVED):
                     rows = select(_row.limit_name, is_parked_elsewhere, *ACTIVE_COLUMNS)
-                    for name, is_parked, *row in connection.execute(
-                        rows.where(_row.limit_name.in_(names), state)
-                    ):
+                    holders: Iterable[Any] = connection.execute(rows.where(_row.limit_name.in_(names), state))
+                    for name, is_parked, *row in holders:
                         active[name].append((ActiveRow(*row), is_parked))
         due = []
         for name, capacity, group, position, origin in found:
@@ -258,8 +257,8 @@ class SqlPermitReader:
     ) -> list[ParkedGroupSummary]:
         with self._database.reading() as connection:
             rows = [
-                (group, parked, group and oldest_place(connection, group, first), *rest)
-                for group, parked, first, *rest in summarize_groups(connection, place)
+                (group, parked, group and oldest_place(connection, group, first), reached, is_estimated)
+                for group, parked, first, reached, is_estimated in summarize_groups(connection, place)
             ]
         places: dict[str, list[int]] = defaultdict(list)
         if any(row[0] is None for row in rows):
