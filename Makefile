@@ -1,12 +1,13 @@
-# Each target installs what it needs. A fresh clone and Python 3.11 are enough.
+# Each target installs what it needs. A fresh clone and Python are enough.
 #   make test ARGS="-k lease"      run some of the tests
 #   make test JOBS=0               run one test at a time, in one process
 #   make bench ARGS="--rounds 5"   run more benchmark rounds
-#   make PYTHON=python3.13 test    use another Python (3.11 or newer)
+#   make PYTHON=python3.13 test    use another Python than python3; CI uses 3.15, and the oldest supported is 3.11
 #   make test CELERY=5.6           use another Celery for the tests, the examples or the applications
 #   make UV=uv test                install the development dependencies with uv
 
 PYTHON ?= python3
+OLDEST_PYTHON ?= python3.11
 ARGS ?=
 # Tests spend much of their time waiting for other processes, so three of them fill two cores.
 JOBS ?= 3
@@ -30,6 +31,7 @@ VERSIONS_libraries := $(VERSIONS_5.6) celery-singleton==0.3.1 tenant-schemas-cel
 	$(addsuffix ==1.45.3,opentelemetry-api opentelemetry-sdk) \
 	$(addsuffix ==0.66b3,opentelemetry-instrumentation opentelemetry-instrumentation-celery opentelemetry-semantic-conventions)
 LOWEST := build/celery-lowest
+ON_OLDEST_PYTHON = PYTHON="$(OLDEST_PYTHON)" VENV=build/python-oldest
 # Applications are tested on the version that most of them use.
 CELERY ?= 5.6
 APPLICATION_ENV := build/celery-$(CELERY)
@@ -67,7 +69,7 @@ endif
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery slow-paths versions cluster containers timing coverage mutants check check-macos newest bench soak release-check previous-release record-release docs package
+.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery oldest-python slow-paths versions cluster containers timing coverage mutants check check-macos newest bench soak release-check previous-release record-release docs package
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -99,7 +101,7 @@ test-integration: $(TEST_ENV) ## run the tests that use real workers or take sec
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
-test-full: check-macos test test-all libraries versions cluster containers ## run every variant of every test, on every supported version
+test-full: check-macos test test-all oldest-python libraries versions cluster containers ## run every variant of every test, on every supported version
 	$(MAKE) applications examples CELERY=5.5
 	$(MAKE) applications examples CELERY=5.7
 
@@ -119,9 +121,14 @@ examples: $(APPLICATION_ENV)/.installed ## run the example projects and the proj
 	scripts/install-servers
 	$(APPLICATION_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
 
-oldest-celery: $(LOWEST)/.installed ## run the compatibility tests with the oldest supported Celery, redis-py and required packages
+# The oldest versions of the required packages have no builds for the newest Python.
+oldest-celery: ## run the compatibility tests with the oldest supported Python, Celery, redis-py and required packages
+	$(MAKE) $(ON_OLDEST_PYTHON) $(LOWEST)/.installed
 	scripts/install-servers quick
 	$(LOWEST)/bin/python -m pytest -n $(JOBS) --dist worksteal -p no:cacheprovider $(LOWEST_TESTS) $(ARGS)
+
+oldest-python: ## run the quick tests with the oldest supported Python
+	$(MAKE) $(ON_OLDEST_PYTHON) test
 
 # CI checks the default executor on Redis. `make test-full` checks every executor and transport.
 SLOW_PATHS_TESTS ?= -k processes-redis
@@ -129,10 +136,10 @@ slow-paths: $(DEV) ## run the executor contract with all fast paths disabled
 	scripts/install-servers quick
 	CELERIAC_SLOW_PATHS=all $(BIN)/python -m pytest tests/contract/executors $(SLOW_PATHS_TESTS) $(ARGS)
 
-versions: $(DEV) ## run the storage tests with other versions of Python, Redis, Valkey, SQLite and PostgreSQL
+versions: $(DEV) ## run the storage tests with other versions of Redis, Valkey, SQLite and PostgreSQL
 	scripts/install-servers quick
 	scripts/test-versions oldest $(VERSIONS_TESTS)
-	scripts/test-versions newest $(VERSIONS_TESTS) $(if $(CELERIAC_TEST_FULL),tests/unit)
+	scripts/test-versions newest $(VERSIONS_TESTS)
 	scripts/test-versions postgres $(VERSIONS_TESTS)
 
 cluster: $(DEV) ## apply the rendered manifests and charts to a real Kubernetes API server
@@ -178,7 +185,9 @@ check-macos: $(DEV) ## check the types as they are on macOS
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 
 newest: $(DEV) ## update constraints.txt to the newest versions, and test them
-	PIP_CONSTRAINT= $(BIN)/python scripts/lock.py
+	$(BIN)/python -m pip install --quiet --upgrade --group lock
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate --custom-compile-command "make newest" \
+		pyproject.toml $(addprefix --group=,dev examples docs mutants) --output-file constraints.txt
 	$(MAKE) check test test-all
 
 bench: $(PEERS) ## benchmark Celeriac and other task queues; writes to build/results/

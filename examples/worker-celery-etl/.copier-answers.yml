@@ -10,7 +10,7 @@ _digests:
   ".env.example": 4fdaeed498c4edf91c65c75a6dd216b11f0793bc
   ".github/instructions/service-worker-celery.instructions.md": fd98b8f1fa09174f3c88202e3b66bf31844ffbc9
   ".github/prompts/scaffold-worker-celery-service.md": e409ea3d34b52d332781adbbdf396b569d0b62a4
-  ".github/workflows/ci.yml": 23a01212975dc4136fecd9ceb6ef1724ca924b35
+  ".github/workflows/ci.yml": 61a9027bafcd395b65548db1f7516ddf6634ff4b
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063

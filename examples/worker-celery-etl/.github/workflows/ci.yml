@@ -15,7 +15,7 @@ jobs:
         options: --health-cmd "redis-cli ping" --health-interval 2s --health-retries 30
     strategy:
       matrix:
-        python: ["3.11", "3.13"]
+        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
