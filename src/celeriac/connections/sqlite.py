@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
+from urllib.parse import quote
 
 from celeriac.connections import space
 from celeriac.system.deadlines import time_left_s
@@ -30,6 +31,12 @@ _RECLAIM_LOCK_WAIT_S = 0.02
 _FIRST_BATCH_ROWS = 50
 
 _execute = sqlite3.Connection.execute
+
+
+def file_uri(path: Path, mode: str) -> str:
+    """Return the URI that opens a file in one of SQLite's modes, such as "ro"."""
+    # Since Python 3.14, `Path.as_uri` imports an HTTP client.
+    return f"file://{quote(bytes(path.absolute()))}?mode={mode}"
 
 
 class FileFormat(NamedTuple):
@@ -150,7 +157,7 @@ def open_sqlite(
 
     def connect() -> Connection:
         connection = sqlite3.connect(
-            f"{path.absolute().as_uri()}?mode={'ro' if read_only else 'rwc'}",
+            file_uri(path, "ro" if read_only else "rwc"),
             uri=True,
             timeout=sqlite_waits_s,
             isolation_level=None,

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Protocol
-from urllib.parse import quote
 
+from celeriac.connections.sqlite import file_uri
 from celeriac.coordination.clock import StoreClock
 from celeriac.coordination.protocol import MARKER, Coordination
 from celeriac.errors import CoordinationUnavailable
@@ -81,9 +81,7 @@ class SQLiteDocumentReader:
             with (
                 no_fork,
                 closing(
-                    sqlite3.connect(
-                        f"file:{quote(str(self._path))}?mode=ro", uri=True, timeout=_LOCK_TIMEOUT_S
-                    )
+                    sqlite3.connect(file_uri(self._path, "ro"), uri=True, timeout=_LOCK_TIMEOUT_S)
                 ) as file,
             ):
                 return file.execute(query, parameters).fetchone()

@@ -12,6 +12,7 @@ from sqlalchemy import Engine, NullPool, create_engine
 
 from celeriac.connections.postgres import LIBPQ_DEFAULTS
 from celeriac.connections.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
+from celeriac.connections.sqlite import file_uri
 from celeriac.errors import SendingError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_postgres_url
@@ -76,9 +77,7 @@ def unsupported_database_error(kind: str, at: str) -> SendingError:
 
 def _connect_to_sqlite_file(path: Path) -> sqlite3.Connection:
     # The file belongs to the application, so do not create it or change its journal mode.
-    return sqlite3.connect(
-        f"{path.as_uri()}?mode=rw", uri=True, timeout=_LOCK_WAIT_S, check_same_thread=False
-    )
+    return sqlite3.connect(file_uri(path, "rw"), uri=True, timeout=_LOCK_WAIT_S, check_same_thread=False)
 
 
 def _open_sqlite_file(path: Path, connect: Callable[[], Any]) -> OutboxDatabase:
