@@ -78,6 +78,7 @@ database = "sqlite:///{shared}/shop.db"
 WRONG_CLOCK = """
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <time.h>
 
@@ -91,6 +92,13 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     int status = real(clock, now);
     now->tv_sec += clock == CLOCK_REALTIME ? skew_s : 0;
     return status;
+}
+
+/* A Python that was built for an old glibc computes its locks' deadlines from the wall clock. */
+int sem_timedwait(sem_t *semaphore, const struct timespec *deadline) {
+    struct timespec unshifted = *deadline;
+    unshifted.tv_sec -= atol(getenv("NETWORK_TEST_SKEW"));
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &unshifted);
 }
 """
 

@@ -94,7 +94,10 @@ def test_tls_failure_is_reported_without_a_traceback(
     said = shop.celeriac("queues")
     assert said.returncode != 0
     told = said.stdout + said.stderr
-    # A server that hangs up before its alert was read leaves only that TLS failed.
-    assert "certificate" in told.lower() or "_ssl" in told, told
+    # A server that hangs up before its alert was read leaves only that TLS failed, or that it has hung up.
+    signs = ["certificate", "_ssl"]
+    if wrong == "no certificate of ours":
+        signs += ["reset by peer", "broken pipe"]
+    assert any(sign in told.lower() for sign in signs), told
     assert "Traceback" not in told
     assert "s3cret" not in told

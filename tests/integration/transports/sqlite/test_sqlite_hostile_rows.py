@@ -42,7 +42,7 @@ HOSTILE: dict[str, Any] = {
     "headers are text": envelope(headers="x"),
     "content type is a number": envelope(**{"content-type": 7}),
     "content encoding is a list": envelope(**{"content-encoding": []}),
-    "deep nesting": b'{"headers": ' + b'{"a":' * 20_000 + b"1" + b"}" * 20_000 + b', "properties": {}}',
+    "deep nesting": b'{"headers": ' + b'{"a":' * 200_000 + b"1" + b"}" * 200_000 + b', "properties": {}}',
     "an alien spelling of a type": b'{"headers": {"__type__": "x", "__value__": 1}, "properties": {}}',
 }
 
