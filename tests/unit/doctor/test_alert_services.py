@@ -24,6 +24,8 @@ SERVICES = {
     "ilert": (f"ilert://{KEY}", "RESOLVE"),
     "squadcast": (f"squadcast://{KEY}", '"resolve"'),
     "opsimate": (f"opsimate://{KEY}@127.0.0.1", '"resolved"'),
+    "teampager": (f"teampager://0123456789/tpwh_{KEY}", '"resolved"'),
+    "amonit": (f"amonit://{KEY}@shop?alias=own", '"resolve"'),
     "incidentio": (f"incidentio://01GW2G3V0S59R238FAHPDS1R66/{KEY}", '"resolved"'),
 }
 PLAN = Plan(name="shop")

@@ -85,7 +85,7 @@ def _alert_options(service: Any, alert: str, *, is_end: bool = False) -> str:
     action = "map"
     if "entity_id" in service.template_args and service.action in _SPLUNK_SEVERITIES and not is_end:
         action = service.action
-    for name in ("dedup", "entity_id"):
+    for name in ("dedup", "entity_id", "alias"):
         if name in service.template_args:
             return f"action={action}&{name}={alert}&overflow=truncate"
     return ""
