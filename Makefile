@@ -26,10 +26,10 @@ VERSIONS_5.5 := celery==5.5.3 kombu==5.5.4 redis==5.2.1
 VERSIONS_5.6 := celery==5.6.3 kombu==5.6.2 redis==6.4.0
 VERSIONS_5.7 :=
 # Libraries that hook into Celery, and what they need. OpenTelemetry's instrumentation requires its own release of the SDK.
-VERSIONS_libraries := $(VERSIONS_5.6) celery-singleton==0.3.1 tenant-schemas-celery==5.0.0 django-tenants==4.0.1 \
-	ddtrace==4.16.1 ddtrace-internal==0.1.0 bytecode==0.19.3 envier==0.6.1 wrapt==2.5.2 \
-	$(addsuffix ==1.45.3,opentelemetry-api opentelemetry-sdk) \
-	$(addsuffix ==0.66b3,opentelemetry-instrumentation opentelemetry-instrumentation-celery opentelemetry-semantic-conventions)
+VERSIONS_libraries := $(VERSIONS_5.6) celery-singleton==0.3.1 tenant-schemas-celery==5.0.0 django-tenants==4.1.3 \
+	ddtrace==4.18.1 ddtrace-internal==0.3.0 bytecode==0.19.3 envier==0.6.1 wrapt==2.5.2 \
+	$(addsuffix ==1.46.2,opentelemetry-api opentelemetry-sdk) \
+	$(addsuffix ==0.67b2,opentelemetry-instrumentation opentelemetry-instrumentation-celery opentelemetry-semantic-conventions)
 LOWEST := build/celery-lowest
 ON_OLDEST_PYTHON = PYTHON="$(OLDEST_PYTHON)" VENV=build/python-oldest
 # Applications are tested on the version that most of them use.
