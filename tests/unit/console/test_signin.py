@@ -13,29 +13,35 @@ from authlib.oauth2.rfc6749 import OAuth2Request
 from joserfc import jwt
 from joserfc.jwk import ECKey
 from msgspec.structs import replace
-from oidc_provider_mock import User, run_server_in_thread
 
 from applications.console import keep, letter, made_in
 from celeriac.console import signin
 from celeriac.plan import Console, Oidc
 from servers.redis_server import free_port
 
+provider_mock = pytest.importorskip("oidc_provider_mock", reason="the mock provider needs Python 3.12")
+
 URL = "http://127.0.0.1:5580"
 HTML = {"accept": "text/html"}
 USERS = [
-    User(sub="1", claims={"email": "ann@shop.example", "email_verified": True}),
-    User(sub="2", claims={"email": "vic@shop.example", "email_verified": "true", "groups": ["support"]}),
-    User(sub="3", claims={"email": "ann@shop.example", "email_verified": False}),
-    User(sub="4"),
-    User(sub="5", claims={"email": "ann@shop.example", "email_verified": "false"}),
-    User(sub="6", claims={"email": "ann@shop.example"}),
-    User(sub="7", claims={"email": "Ann@Shop.example", "email_verified": True}),
+    provider_mock.User(sub="1", claims={"email": "ann@shop.example", "email_verified": True}),
+    provider_mock.User(
+        sub="2", claims={"email": "vic@shop.example", "email_verified": "true", "groups": ["support"]}
+    ),
+    provider_mock.User(sub="3", claims={"email": "ann@shop.example", "email_verified": False}),
+    provider_mock.User(sub="4"),
+    provider_mock.User(sub="5", claims={"email": "ann@shop.example", "email_verified": "false"}),
+    provider_mock.User(sub="6", claims={"email": "ann@shop.example"}),
+    provider_mock.User(sub="7", claims={"email": "Ann@Shop.example", "email_verified": True}),
 ]
 
 
 @pytest.fixture(scope="module")
 def issuer():
-    with run_server_in_thread(user_claims=USERS) as server, pytest.MonkeyPatch.context() as patch:
+    with (
+        provider_mock.run_server_in_thread(user_claims=USERS) as server,
+        pytest.MonkeyPatch.context() as patch,
+    ):
         # The mock still reads these attributes, which Authlib 1.10 has moved.
         for name in ("redirect_uri", "data"):
             patch.setattr(OAuth2Request, name, property(attrgetter(f"payload.{name}")), raising=False)
