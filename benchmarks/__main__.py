@@ -1,7 +1,5 @@
 """`make bench`: compare Celeriac with other task queues, in ordinary use and at full load."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """What each operator command and console page costs at N and 10 N pending tasks: `python -m benchmarks.growth`."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import multiprocessing

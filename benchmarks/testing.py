@@ -4,8 +4,6 @@ It times a simulated day with 1,000 rate-limited calls, and a trivial inline tes
 environment with another release, on which the trivial test also runs.
 """
 
-from __future__ import annotations
-
 import statistics
 import subprocess
 import sys

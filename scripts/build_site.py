@@ -4,8 +4,6 @@ The pages link to files outside docs/, such as the examples' READMEs. The pages 
 therefore copied into one source directory, with the repository's layout.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Write docs/reference/calls.md from the table of calls. With --check, fail if the page is not current."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Container, Iterable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that the links between our pages point to existing files and headings. External links are not checked."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Run by hand when these pages change: PYTHONPATH=tests .venv/bin/python scripts/draw_console.py
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from contextlib import closing

@@ -3,8 +3,6 @@
 Run by hand when the output of these commands changes: .venv/bin/python scripts/draw_terminal.py
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

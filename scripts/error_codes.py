@@ -6,8 +6,6 @@
 A code has one meaning. It may have several messages, but they must all come from one package.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -1,7 +1,5 @@
 """Write the comparison of the executors into docs/reference/executors.md. With --check, fail if it is not current."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -6,8 +6,6 @@ Most tests reach a module through the public API, so their imports rarely name i
 so the Git history does. This prints the test files that import the module, and those that most often changed with it.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Keeps a generated table current in a page that is otherwise written by hand."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from pathlib import Path

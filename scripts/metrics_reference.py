@@ -4,8 +4,6 @@ python scripts/metrics_reference.py            write docs/reference/metrics.md a
 python scripts/metrics_reference.py FOLDER     write them there
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

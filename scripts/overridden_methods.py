@@ -3,8 +3,6 @@
 Run this after adding an override, or after reading the methods that `make newest` has listed as changed.
 """
 
-from __future__ import annotations
-
 import json
 import pkgutil
 import sys

@@ -4,8 +4,6 @@ A package index cannot resolve the README's relative links. They become links to
 clone comes from there. Otherwise the description names each file, which the source distribution contains.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write the hosting platforms' deadlines into docs/how-to/deploy.md. With --check, fail if they are not current."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The block after a marker gets a whole file, some of its definitions, or some of 
     <!-- from: examples/recipes/django_site/celeriac.toml limits.mail tasks."shop.mail.welcome" -->
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

@@ -3,8 +3,6 @@
 A failed stage does not stop the others. The results are saved after each stage.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

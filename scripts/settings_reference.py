@@ -4,8 +4,6 @@ python scripts/settings_reference.py            write the page
 python scripts/settings_reference.py --check    exit 1 if the page is not current
 """
 
-from __future__ import annotations
-
 import sys
 from datetime import timedelta
 from pathlib import Path

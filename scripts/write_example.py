@@ -3,8 +3,6 @@
 Files that the template no longer generates are not deleted, but a test reports them.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from celeriac.onboarding.scaffold.answers import read_copier_answers_file

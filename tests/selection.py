@@ -1,7 +1,5 @@
 """Decides which tests a run includes, from their markers, directories and variants. CONTRIBUTING.md has the table."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable

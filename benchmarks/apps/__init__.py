@@ -14,8 +14,6 @@ Environment variables:
     BENCH_NAPPERS: The number of concurrent `nap` tasks per process, or "" when measuring short tasks.
 """
 
-from __future__ import annotations
-
 import os
 
 # The duration of a `nap` task.

@@ -9,8 +9,6 @@ interval of the 500. BENCH_DUE_AT is a multiple of that interval, so they are du
 counts from the last run or from the Unix epoch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

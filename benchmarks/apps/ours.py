@@ -1,7 +1,5 @@
 """Celeriac on Redis, using the plan that the benchmark generates."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterable

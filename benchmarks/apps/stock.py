@@ -1,7 +1,5 @@
 """Stock Celery on Redis or BENCH_BROKER, with late acks and a high prefetch for a fair comparison."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """dramatiq on Redis with its defaults. Its Results middleware stores results."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

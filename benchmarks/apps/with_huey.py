@@ -1,7 +1,5 @@
 """huey on Redis. It has no acknowledgements, so killing a consumer loses its running tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """pgqueuer with asyncpg, as in its README, and with its default logged tables."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """procrastinate with its psycopg connector and a coroutine task, which its README recommends."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from itertools import islice

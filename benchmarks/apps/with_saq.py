@@ -1,7 +1,5 @@
 """saq on Redis with retries enabled. By default, it abandons a job whose worker has crashed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """taskiq on Redis streams: a message is acked when its result is saved."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Any

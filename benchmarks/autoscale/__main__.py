@@ -1,7 +1,5 @@
 """`python -m benchmarks.autoscale`: simulate every day under every rule, and write figures and drawings."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -1,7 +1,5 @@
 """The simulated workloads: arrival times, task durations and target wait times."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

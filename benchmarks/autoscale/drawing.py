@@ -1,7 +1,5 @@
 """Plots each rule's slots and backlog as SVG."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from html import escape
 

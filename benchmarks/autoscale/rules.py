@@ -1,7 +1,5 @@
 """The autoscaling rules under comparison. Each is evaluated at its own polling interval."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Simulates one workload under one autoscaling rule, and measures wait times and cost."""
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from dataclasses import dataclass, field

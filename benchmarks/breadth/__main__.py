@@ -1,7 +1,5 @@
 """Measures the cost of each feature on Redis and PostgreSQL, as a multiple of a plain task's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

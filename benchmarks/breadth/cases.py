@@ -1,7 +1,5 @@
 """The features that are measured. A case handles `count` items, and measures one block."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from functools import partial

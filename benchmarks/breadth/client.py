@@ -3,8 +3,6 @@
 It prints the figures of each case for one item, as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 

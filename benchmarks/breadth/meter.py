@@ -1,7 +1,5 @@
 """Measures the CPU time and the server's requests of a block, in the process that sends the work."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """One task for each feature. plan.toml has their policies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from celery import group

@@ -1,7 +1,5 @@
 """Compares the rate, CPU time and memory of a worker that runs 500 `async def` tasks at once."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """Celeriac. The plan selects the `asyncio` executor."""
 
-from __future__ import annotations
-
 import celeriac
 from benchmarks import coroutines
 

@@ -1,7 +1,5 @@
 """dramatiq on Redis. Its `AsyncIO` middleware runs the coroutines on one loop, while a thread waits for each."""
 
-from __future__ import annotations
-
 import os
 
 import dramatiq

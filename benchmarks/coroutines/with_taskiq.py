@@ -1,7 +1,5 @@
 """taskiq on Redis streams."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The task functions that every system runs. Each run records a distinct number with `tick`."""
 
-from __future__ import annotations
-
 import logging
 import mmap
 import os

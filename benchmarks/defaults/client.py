@@ -4,8 +4,6 @@ For each input line of the form `WORKLOAD SCALE`, it runs that workload and prin
 `null` if the app does not support the workload.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import inspect

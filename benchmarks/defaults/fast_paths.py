@@ -4,8 +4,6 @@ Each path is measured on the workloads that it exists for. One system runs with 
 runs without it. They take short turns, so that changes in the machine's speed affect all of them.
 """
 
-from __future__ import annotations
-
 import random
 import statistics
 import sys

@@ -3,8 +3,6 @@
 python -m benchmarks.defaults.logs [ROUNDS]
 """
 
-from __future__ import annotations
-
 import sqlite3
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """What one worker costs on Redis while it is idle, and while it runs ten tasks of 60 ms a second."""
 
-from __future__ import annotations
-
 import time
 
 from redis import Redis

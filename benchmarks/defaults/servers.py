@@ -1,7 +1,5 @@
 """The PostgreSQL and RabbitMQ servers, which start slowly and are therefore shared by a whole run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property

@@ -1,7 +1,5 @@
 """A worker, and a sender that sends one unit at a time, so that nothing is batched."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

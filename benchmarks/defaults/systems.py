@@ -1,7 +1,5 @@
 """The systems in the comparison of defaults, and the measurement of one of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The workloads, with their sizes and expected results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any

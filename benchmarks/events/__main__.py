@@ -1,7 +1,5 @@
 """Compares a wait for an event with DBOS's, on one PostgreSQL server."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 It prints its figures as JSON.
 """
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

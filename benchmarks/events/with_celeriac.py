@@ -1,7 +1,5 @@
 """Celeriac, with `receive` and `tell`."""
 
-from __future__ import annotations
-
 import celeriac
 from benchmarks.events import TIMEOUT_S, WAITING
 from benchmarks.harness.ticks import tick

@@ -1,7 +1,5 @@
 """DBOS, with `recv` and `send`. Running the module starts a worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 

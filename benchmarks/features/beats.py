@@ -1,7 +1,5 @@
 """Compares schedulers with many schedules: `python -m benchmarks.features.beats`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """What the console's pages cost at a million runs: `python -m benchmarks.features.console`."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -6,8 +6,6 @@ Both systems have one worker with four prefork processes on Redis, and each task
 before the worker starts. Once it is running, ten small customers send one call each, a tenth of a second apart.
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

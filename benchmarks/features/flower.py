@@ -1,7 +1,5 @@
 """Compares Celeriac's console with Flower on the same 100,000 tasks: `python -m benchmarks.features.flower`."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

@@ -6,8 +6,6 @@ Half of the keys wait for an event with a timeout. The others wait for a permit 
 reserved. One call of each kind is sent, and its entries are copied for the other keys, which saves minutes.
 """
 
-from __future__ import annotations
-
 import json
 import resource
 import sqlite3

@@ -3,8 +3,6 @@
 PYTHONPATH=. python -m benchmarks.features.limits [ROUNDS]
 """
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

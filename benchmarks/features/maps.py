@@ -5,8 +5,6 @@ For each, it prints the achieved rate, the workers' CPU time for each call, and 
 python -m benchmarks.features.maps [--items N] [--rate RATE]
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

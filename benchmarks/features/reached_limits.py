@@ -1,7 +1,5 @@
 """Compares the throughput under the limits that people use with that of stock Celery, which has no limit."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

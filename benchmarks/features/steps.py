@@ -6,8 +6,6 @@ Celeriac's tasks come from its broker and store a result. DBOS's workflows are c
 python -m benchmarks.features.steps [--rounds N]
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -5,8 +5,6 @@ A task on a real worker writes its clock every 5 ms, and this process reads. The
 python -m benchmarks.features.streams [ROUNDS]
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import statistics

@@ -1,7 +1,5 @@
 """Compares the CPU time of brief processes, which take turns so that the machine's drift affects them alike."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

@@ -1,7 +1,5 @@
 """A TCP proxy that delays data. `python -m benchmarks.harness.latency_proxy PORT DELAY_S` prints the proxy's port."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import subprocess

@@ -1,7 +1,5 @@
 """Starts the benchmarked processes and reads their resource usage."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

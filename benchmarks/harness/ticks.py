@@ -5,8 +5,6 @@ it does not involve the worker. A bitmap of task numbers follows the count, beca
 not reveal one lost task and one duplicate.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

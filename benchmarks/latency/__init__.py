@@ -3,8 +3,6 @@
 Each `with_` module has a function `send(numbers)`, which sends one task for each number.
 """
 
-from __future__ import annotations
-
 import time
 
 from benchmarks.harness.ticks import tick

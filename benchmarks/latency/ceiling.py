@@ -6,8 +6,6 @@ Several processes make the store's requests for a task that has to wait: park, c
 release. They publish and run nothing.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -1,7 +1,5 @@
 """The systems in the table of latency, and the measurement of one of them."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import ExitStack

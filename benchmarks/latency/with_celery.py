@@ -1,7 +1,5 @@
 """Stock Celery, or Celeriac if the working directory has a plan."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """DBOS, with a queue's global concurrency as the limit. Running the module starts a worker."""
 
-from __future__ import annotations
-
 import os
 import signal
 

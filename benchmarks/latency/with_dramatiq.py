@@ -1,7 +1,5 @@
 """dramatiq on Redis, with results and its concurrent rate limiter."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext
 

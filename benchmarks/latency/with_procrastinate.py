@@ -1,7 +1,5 @@
 """procrastinate. Its only limit is a lock, so the tasks are spread over as many locks as the limit allows."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

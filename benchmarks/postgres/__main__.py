@@ -1,7 +1,5 @@
 """Compares the PostgreSQL broker with procrastinate and pgqueuer on the same server, and with Celery on Redis."""
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

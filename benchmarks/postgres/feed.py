@@ -1,7 +1,5 @@
 """The sender of the snapshot benchmark. It keeps a fixed backlog until it is stopped, so the worker sets the rate."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -4,8 +4,6 @@ Two servers are loaded at the same time, so that other work on the machine slows
 one `solo` worker, with results ignored.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The systems that are compared on PostgreSQL. Each has two worker processes and a database of its own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

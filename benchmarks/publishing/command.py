@@ -1,7 +1,5 @@
 """The options and the run of a benchmark that has one table and a command of its own."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ Usage: python -m benchmarks.publishing.publish [RESULTS_FILE...]
 The default is the published result of each kind.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

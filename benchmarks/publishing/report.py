@@ -1,7 +1,5 @@
 """Writes a run's raw measurements as JSON, with a description of the machine and the software."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Formats measurements as Markdown tables."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Two cores cannot run three masters and enough workers to saturate them. The benc
 time, to estimate the throughput that the busiest master would allow if every process had its own core.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from collections.abc import Iterator, Sequence

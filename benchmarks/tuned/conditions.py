@@ -5,8 +5,6 @@ A run takes a few minutes:
 python -m benchmarks.tuned.conditions [ROUNDS [SCALE]]
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 import time

@@ -3,8 +3,6 @@
 Usage: python -m benchmarks.tuned.depths
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 from base64 import b64decode, b64encode

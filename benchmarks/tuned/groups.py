@@ -1,7 +1,5 @@
 """Times sending a large group with stock Celery and with Celeriac: `python -m benchmarks.tuned.groups`."""
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 

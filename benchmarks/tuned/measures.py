@@ -1,7 +1,5 @@
 """Measures one tuned system, using a dedicated Redis server and directory."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

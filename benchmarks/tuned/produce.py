@@ -1,7 +1,5 @@
 """The producer process. `python -m benchmarks.tuned.produce APP WHAT KIND COUNT BYTES FIRST` prints JSON."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -5,8 +5,6 @@ slot. Celeriac is measured on its default quorum queue and on a classic queue, w
 default.
 """
 
-from __future__ import annotations
-
 import statistics
 import sys
 from pathlib import Path

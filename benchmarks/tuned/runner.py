@@ -1,7 +1,5 @@
 """Runs one system's producer and workers as subprocesses, and tracks the finished tasks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

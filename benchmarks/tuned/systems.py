@@ -1,7 +1,5 @@
 """The benchmarked systems. Each has a module in `apps` and command lines for its workers."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 from pathlib import Path

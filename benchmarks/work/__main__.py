@@ -1,7 +1,5 @@
 """Prints the calls or instructions, and the server commands, for one unit of each default workload."""
 
-from __future__ import annotations
-
 import shutil
 
 import click

@@ -4,8 +4,6 @@ Each sample is therefore the work for one unit, and for any periodic timer that 
 so the low samples are the ones without them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -8,8 +8,6 @@ With --forked, it is the CPU time of only the first `delay()` in a process that 
 as in a web server. This release is then measured with and without `celeriac.preload()`.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Sequence

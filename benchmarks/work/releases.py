@@ -8,8 +8,6 @@ Each release has a sender and a worker on one Redis server. They take turns, so 
 affect both. In each turn the sender fills the queue, and then the worker drains it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import socket

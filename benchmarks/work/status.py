@@ -6,8 +6,6 @@ Celery runs on Redis. Celeriac has the quick start's plan, on SQLite and on Redi
 Each OTHER is the `src` directory of another release. All commands use this interpreter and its packages.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

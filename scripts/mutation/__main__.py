@@ -6,8 +6,6 @@ The first run records which lines each test reaches. Later runs repeat that for 
 for all of them if the mutated packages have changed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

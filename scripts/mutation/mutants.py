@@ -1,7 +1,5 @@
 """Finds the mutants of a file with Cosmic Ray's operators, and applies one."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from dataclasses import dataclass

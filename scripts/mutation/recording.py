@@ -1,7 +1,5 @@
 """A pytest plugin that records which lines each test reaches, and how long it takes."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import defaultdict

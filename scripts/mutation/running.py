@@ -1,7 +1,5 @@
 """A pytest plugin that runs the tests of each mutant in a fork, so that they are imported and collected once."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """Hooks: callbacks that observe the lifecycle of an app's tasks, or keep a task from running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

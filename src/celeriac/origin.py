@@ -1,7 +1,5 @@
 """Detects where Celeriac was installed from, so that generated files install the same distribution."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable
 from pathlib import Path

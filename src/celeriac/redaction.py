@@ -8,8 +8,6 @@ Redact data before encoding it, with `to_redacted_json`: redacting encoded JSON 
 schemas, where a key such as "password" introduces a description and not a secret.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

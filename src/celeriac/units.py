@@ -1,7 +1,5 @@
 """Parsing and formatting of durations, times, sizes, rates and counts, such as "30s", "512MiB" and "100/m"."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Sequence
@@ -84,7 +82,7 @@ def parse_typed_time(text: str, zone: tzinfo | None, *, direction: int) -> float
             return _nearest_time_of_day(text, zone, direction).timestamp()
         at = datetime.fromisoformat(text)
         return (at if at.tzinfo else at.replace(tzinfo=zone)).timestamp()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 
@@ -105,7 +103,7 @@ def parse_timestamp(text: object) -> float | None:
     try:
         at = datetime.fromisoformat(text)
         return (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return None
 
 
@@ -193,7 +191,7 @@ def format_time_in_zone(at: float, zone: str) -> str:
 
     try:
         moment = datetime.fromtimestamp(at, ZoneInfo(zone))
-    except (ZoneInfoNotFoundError, ValueError):
+    except ZoneInfoNotFoundError, ValueError:
         # A custom tzinfo object has no IANA name.
         moment = datetime.fromtimestamp(at, UTC)
     return f"{moment:%Y-%m-%d %H:%M:%S %Z}"

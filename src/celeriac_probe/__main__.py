@@ -1,7 +1,5 @@
 """`celeriac-probe`, and `python -m celeriac_probe`: the same as `celeriac probe`."""
 
-from __future__ import annotations
-
 import sys
 
 from celeriac_probe.probe import run

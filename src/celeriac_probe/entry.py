@@ -1,7 +1,5 @@
 """The entry point of `celeriac`. It runs `celeriac probe` directly, and imports the full CLI for other commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 

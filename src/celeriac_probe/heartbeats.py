@@ -5,8 +5,6 @@ This is more reliable than a process id, which can be reused or belong to anothe
 seconds.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import struct
@@ -207,5 +205,5 @@ def _is_process_suspended(pid: int) -> bool:
         with open(f"/proc/{pid}/stat", "rb") as file:
             # The process name can contain anything, but it ends at the last closing parenthesis.
             return file.read().rpartition(b")")[2].split()[0] in (b"T", b"t")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False

@@ -1,7 +1,5 @@
 """`celeriac probe`, the liveness and readiness check. It reads only heartbeat files and does not import Celery."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -4,8 +4,6 @@ Process 1 inherits every orphan, and must wait for it, or the orphan stays a zom
 that ends, because it would take the exit codes that its pool and its tasks expect. It therefore runs as a child.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

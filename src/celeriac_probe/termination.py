@@ -3,8 +3,6 @@
 Linux discards a signal for the first process of a container unless that process handles it. See pid_namespaces(7).
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """`celeriac adopt` on projects of four common shapes, followed by the commands that it prints."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -3,8 +3,6 @@
 At each step of the guide, `doctor` finds no problem.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

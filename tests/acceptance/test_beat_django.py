@@ -1,7 +1,5 @@
 """Celeriac's beat sends the schedules in django-celery-beat's tables, and applies edits within seconds."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import Any

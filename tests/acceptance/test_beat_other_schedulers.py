@@ -1,7 +1,5 @@
 """The plan's schedules under scheduler classes that keep them in a store of their own."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Every schedule slot runs once while the leader of three beats is repeatedly killed or frozen."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

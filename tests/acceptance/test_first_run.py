@@ -1,7 +1,5 @@
 """The demo, run on a sample of its data."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import shlex
@@ -43,7 +41,7 @@ def _still_running(work: Path) -> list[psutil.Process]:
         try:
             if process.cwd() == str(work):
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess):
+        except psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess:
             continue
     return found
 

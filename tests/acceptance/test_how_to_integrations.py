@@ -1,7 +1,5 @@
 """The how-to pages of the integrations work as they are written: their tests inline, their workers for real."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

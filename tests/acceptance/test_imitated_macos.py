@@ -1,7 +1,5 @@
 """The README's quick start on an imitation of macOS: Linux, with the Linux-only calls removed."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a colleague on Windows can do, on an imitation: Linux, with the POSIX-only modules and calls removed."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Marked values go through every feature on real processes. No outlet shows them, and an erasure leaves none behind."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Each project in examples/recipes passes its own tests, and `celeriac check` has no warning about its plan."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

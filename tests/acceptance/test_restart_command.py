@@ -1,7 +1,5 @@
 """`celeriac restart` replaces the workers of `celeriac up` one at a time."""
 
-from __future__ import annotations
-
 import json
 import os
 

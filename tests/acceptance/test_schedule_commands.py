@@ -1,7 +1,5 @@
 """`celeriac schedule` lists, previews, runs, pauses and resumes schedules."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

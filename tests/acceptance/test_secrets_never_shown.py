@@ -1,7 +1,5 @@
 """Secrets do not appear in any command output, log, page or file."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

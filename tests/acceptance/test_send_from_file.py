@@ -1,7 +1,5 @@
 """`celeriac send --from` sends every record of a file, or says where it stopped."""
 
-from __future__ import annotations
-
 import json
 
 TASKS = """\

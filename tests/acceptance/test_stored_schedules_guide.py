@@ -1,7 +1,5 @@
 """Web applications that manage stored schedules, as in the guides, with a real beat and a real worker."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

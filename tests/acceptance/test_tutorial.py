@@ -36,7 +36,7 @@ def leftovers(place) -> list[psutil.Process]:
         try:
             if process.cwd().startswith(str(place.folder.parent)):
                 found.append(process)
-        except (psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess):
+        except psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess:
             continue
     return found
 

@@ -1,7 +1,5 @@
 """A copy of examples/assistant, with helpers for its tests."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

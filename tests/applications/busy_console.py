@@ -1,7 +1,5 @@
 """A console during an incident, with long names and long lists on its pages. A real worker runs the tasks."""
 
-from __future__ import annotations
-
 import re
 import sys
 import time

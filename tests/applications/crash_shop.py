@@ -1,7 +1,5 @@
 """A project with default settings whose tasks kill workers, wait at gates and record what they do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A small real Django site for a test's project: settings, a database, an app with tasks."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A copy of one of the examples, run with the commands in its README."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """The deployment files of the examples. Only those for Compose are committed, so tests generate the others."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from applications.example import EXAMPLES

@@ -1,7 +1,5 @@
 """A project on the processes executor, with tasks that block, crash and exceed their limits."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -4,8 +4,6 @@ It has mail by day, reminders with a countdown, a schedule, a nightly batch, exp
 deploys. The rules, the detector, the joining of findings and the tracker of incidents are the real ones.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -3,8 +3,6 @@
 A project gets a copy of this module, so it imports nothing from the tests.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterator

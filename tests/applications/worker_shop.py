@@ -1,7 +1,5 @@
 """A project whose worker is started with `celery worker`, and a client app in the test's process."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What Celery's own tests are expected to skip or to fail on each setting, each with its reason."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase

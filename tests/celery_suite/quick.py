@@ -1,7 +1,5 @@
 """The tests of the quick cut: about a minute of the half hour, something of every kind."""
 
-from __future__ import annotations
-
 QUICK = (
     # canvas: order, replacement, errors, chords in groups in chains
     "test_canvas.py::test_chain::test_complex_chain",

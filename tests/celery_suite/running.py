@@ -1,7 +1,5 @@
 """Running Celery's own integration tests in a process of their own, and reading what became of each."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Celery's own integration tests: taken from the source release of the installed version, kept in a cache."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ tests are adopted by a plan, and anything else where stock Celery is run. Outcom
 CELERIAC_SUITE_OUTCOMES names, one line for each phase of each test.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Generator

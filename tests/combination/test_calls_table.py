@@ -4,8 +4,6 @@ Each variant is one test, whose cells share a worker. To observe only some cells
 expression for their names, such as "^link__" or "__unique$".
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """No combination of policies, features, operator actions and faults breaks the guarantees of docs/reliability.md."""
 
-from __future__ import annotations
-
 import itertools
 import pkgutil
 import re

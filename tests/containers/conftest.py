@@ -1,7 +1,5 @@
 """The engine and the deployments of `make containers`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Debian root directories for the container tests, made by unpacking packages without running their scripts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterable

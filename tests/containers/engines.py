@@ -1,7 +1,5 @@
 """The container engines that the tests can use: a private Podman with stand-in images, or the host's Docker."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

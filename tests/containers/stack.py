@@ -1,7 +1,5 @@
 """A project that is deployed with the steps of the Compose guide."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

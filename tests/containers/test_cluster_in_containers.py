@@ -1,7 +1,5 @@
 """The cluster example's Compose project, with its own servers, in production and in staging."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

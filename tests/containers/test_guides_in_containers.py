@@ -1,7 +1,5 @@
 """The Django and Compose guides, followed with real containers."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """Every template and example builds, becomes healthy under Compose, and runs a task."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 

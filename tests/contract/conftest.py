@@ -1,7 +1,5 @@
 """Fixtures that run each contract test on every records database and coordination store."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta

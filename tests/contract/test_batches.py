@@ -1,7 +1,5 @@
 """Batch operations on each coordination store's real server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`BlockedTaskStore` on each coordination store's real server, with tasks parked by this and the previous release."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The sender of many calls under a rate books their starts, so that each is delivered once."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Calls that an open circuit breaker has refused are parked until it closes, apart from one probe per cool-down."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The circuit breaker on each coordination store, in real time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

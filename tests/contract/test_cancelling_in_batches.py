@@ -1,7 +1,5 @@
 """Cancelling many tasks takes a few requests for each batch, and keeps the rules for single results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from unittest.mock import patch

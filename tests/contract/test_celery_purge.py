@@ -1,7 +1,5 @@
 """Celery's own purge ends the turns of the ordered calls that it deletes."""
 
-from __future__ import annotations
-
 import pytest
 
 from applications.inline_shop import Shop

@@ -1,7 +1,5 @@
 """A chord is kept while it can still complete, and expires when it cannot."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

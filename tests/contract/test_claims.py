@@ -1,7 +1,5 @@
 """Claims for unique and debounced tasks, on each coordination store's real server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The `Coordination` protocol, run against each store on its real server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

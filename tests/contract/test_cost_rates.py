@@ -1,7 +1,5 @@
 """Named rates, costs and pauses on each coordination store, with a clock that the test moves."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

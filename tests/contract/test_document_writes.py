@@ -1,7 +1,5 @@
 """Writes of documents to PostgreSQL that arrive late, take long, or meet those of an earlier release."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Jobs with many items: their progress, their exceptions, and the arguments of their dead letters."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from datetime import date

@@ -1,7 +1,5 @@
 """A sender that is killed at any step of a limited send holds up its key for seconds at most."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

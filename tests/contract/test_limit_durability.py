@@ -1,7 +1,5 @@
 """PostgreSQL unlocks a limit before its change is on disk, but no caller gets a reply before then."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import threading

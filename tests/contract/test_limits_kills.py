@@ -1,7 +1,5 @@
 """Limits, order and unique tasks, kept by workers that are killed at random, on each coordination store."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

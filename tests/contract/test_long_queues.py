@@ -1,7 +1,5 @@
 """Counts and searches of long queues are bounded, and say when they are estimated or incomplete."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

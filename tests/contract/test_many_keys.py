@@ -1,7 +1,5 @@
 """Reports on many ordered keys count all of them, with a number of requests that does not follow theirs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A directory and a bucket behave alike as the payload store."""
 
-from __future__ import annotations
-
 import boto3
 import pytest
 

@@ -1,7 +1,5 @@
 """The `PermitStore` protocol, run against each coordination store on its real server."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """No limit is broken by many processes that are killed at random, on each coordination store."""
 
-from __future__ import annotations
-
 import multiprocessing
 import random
 import time

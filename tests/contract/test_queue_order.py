@@ -1,7 +1,5 @@
 """The order in which Celeriac's transports serve several queues, compared with kombu's on Redis."""
 
-from __future__ import annotations
-
 import random
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The test delivers each message itself, and a seed chooses the program, the order of the deliveries and the faults.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import time

@@ -1,7 +1,5 @@
 """A writer of the records that vanishes while it holds their lock."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import psycopg

@@ -1,7 +1,5 @@
 """100,000 runs on SQLite and Postgres: recorded, listed and pruned in the time the documentation gives."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Merging, finding and pruning run history on SQLite and PostgreSQL."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The maintained counts of dead letters equal a recount, whoever changes the letters."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

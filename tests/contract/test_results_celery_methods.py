@@ -1,7 +1,5 @@
 """The public methods of Celery's backends, which applications call directly, on each of Celeriac's backends."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from inspect import getmembers, isfunction

@@ -1,7 +1,5 @@
 """The SQLite result backend under concurrency, SIGKILL and disk errors."""
 
-from __future__ import annotations
-
 import os
 import random
 import resource

@@ -1,7 +1,5 @@
 """How long the coordination store and the broker keep what finished tasks leave behind."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta

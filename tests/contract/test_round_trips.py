@@ -1,7 +1,5 @@
 """How many round trips each action waits for, and during how many of them it keeps a row locked. Nothing is timed."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Everything that a publisher can serialize is read back unchanged, on every broker."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The SQLite broker and result backend return free space to the disk."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

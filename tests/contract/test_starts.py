@@ -1,7 +1,5 @@
 """The copies of running tasks on each coordination store."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from datetime import timedelta

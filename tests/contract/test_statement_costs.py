@@ -4,8 +4,6 @@ The same tasks run before and after every table is filled. The cost of each stat
 database, so a new statement is covered without being listed, and the machine's speed is irrelevant.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Priorities, turns and ordered keys, kept by real workers that are killed, on Redis, PostgreSQL and SQLite."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The transport contract, tested through kombu's API on every broker."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

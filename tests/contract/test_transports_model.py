@@ -4,8 +4,6 @@ A reader that crashes is one whose process is stopped for good: its keeper goes 
 held. It may still wake up and ack, which must change nothing.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import tempfile

@@ -1,7 +1,5 @@
 """Taking a turn costs the same with 10 keys as with 100,000. Each store counts its own work."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing

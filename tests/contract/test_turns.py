@@ -1,7 +1,5 @@
 """Priorities, turns and kept reservations in the `PermitStore` protocol, on each coordination store."""
 
-from __future__ import annotations
-
 import random
 import time
 from datetime import timedelta

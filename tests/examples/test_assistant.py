@@ -1,7 +1,5 @@
 """The assistant, driven as its README says, on a real Redis with TLS and a password."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """A burst into the assistant, watched from the first late task to the last freed slot, on a real Redis."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator

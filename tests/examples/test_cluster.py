@@ -1,7 +1,5 @@
 """The catalogue on a Redis Cluster, driven as its README says."""
 
-from __future__ import annotations
-
 import json
 import re
 import urllib.request

@@ -1,7 +1,5 @@
 """What users install first: Celeriac from each place it is had from, the commands of its pages, and each template."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

@@ -3,8 +3,6 @@
 No container runs. The Dockerfile's installation steps fill a second environment, which runs the Compose services.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

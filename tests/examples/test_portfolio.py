@@ -1,7 +1,5 @@
 """The portfolio site, driven as its README says: on a real Redis, without one, and its own tests on PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

@@ -3,8 +3,6 @@
 They have to reach their services, keep their dead letters where others find them, and share their data.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The showcase, driven as its README says: RabbitMQ, Postgres, Django's admin and Flower in a real browser."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

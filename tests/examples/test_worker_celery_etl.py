@@ -1,7 +1,5 @@
 """The ETL worker, driven as its README says: on a real Redis and PostgreSQL, on RabbitMQ, and with no server at all."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Making single calls of a real store or broker fail."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from itertools import count

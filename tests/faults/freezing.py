@@ -1,7 +1,5 @@
 """Suspending a process that shares SQLite databases with others."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 from contextlib import ExitStack, closing

@@ -1,7 +1,5 @@
 """Helpers for killing workers at random while tasks are running, and for reading the tasks' log files."""
 
-from __future__ import annotations
-
 import random
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A loopback proxy that stands for the network between one host and one server. It needs no privileges."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """A Redis server that tests can kill, freeze and restart, and a proxy that injects network faults."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Makes any broker appear slow to its consumers in this process."""
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures for the tests that run real workers."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """One project on several hosts. Each host reaches each server through its own faulty link."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Every process appends what it does to one history file, with the machine's monotonic time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import itertools

@@ -4,8 +4,6 @@ A round injects faults into several hosts at once, heals them, and waits until e
 history must show that no accepted call was lost or stranded, no refused call ran, and no limit was exceeded.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """The notifier keeps reporting while its stores or one of its addresses are silent."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

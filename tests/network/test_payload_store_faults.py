@@ -1,7 +1,5 @@
 """While the payload store is unreachable, sends are refused and accepted tasks wait."""
 
-from __future__ import annotations
-
 import zlib
 from contextlib import closing
 from urllib.parse import urlsplit

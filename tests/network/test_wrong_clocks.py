@@ -1,7 +1,5 @@
 """Countdowns, retries and `expires`, with a worker whose clock is ten minutes wrong."""
 
-from __future__ import annotations
-
 import sys
 import time
 from uuid import uuid4

@@ -5,8 +5,6 @@ name or is a break that the changelog's table lists. Anything else breaks a prog
 `EXPECTED` after recording a new version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@
 First add any new kind of stored data to shop/fill.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The recorded releases. Each has a directory in `fixtures`, which is named after its commit and is never edited."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The names that scripts, plans, dashboards and API clients use, in the format of a release's surface.json."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A loopback HTTP server that records requests, as a stand-in for a trace collector, Sentry or a webhook."""
 
-from __future__ import annotations
-
 import gzip
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A real Kubernetes API server with etcd, on loopback. It has no controllers and no nodes, so no pod ever runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """A loopback mail server that keeps the messages it receives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from email import message_from_bytes, policy

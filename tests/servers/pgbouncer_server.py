@@ -1,7 +1,5 @@
 """A real PgBouncer in front of a PostgreSQL server."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

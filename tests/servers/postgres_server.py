@@ -3,8 +3,6 @@
 Set CELERIAC_TEST_POSTGRES to a directory that contains `initdb` and `postgres` to test another version.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

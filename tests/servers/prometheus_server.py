@@ -1,7 +1,5 @@
 """A real Prometheus on a free loopback port, which scrapes one target."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess
@@ -108,7 +106,7 @@ def _wait_until_ready(port: int, process: subprocess.Popen[bytes], log: Path) ->
             with urllib.request.urlopen(f"http://127.0.0.1:{port}/-/ready", timeout=1) as answer:
                 if answer.status == 200:
                     return
-        except (urllib.error.URLError, ConnectionError, TimeoutError):
+        except urllib.error.URLError, ConnectionError, TimeoutError:
             pass
         if process.poll() is not None or time.monotonic() > deadline:
             raise TimeoutError(

@@ -1,7 +1,5 @@
 """A real RabbitMQ on free loopback ports, with a temporary data directory."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """A real Redis Cluster, with masters and replicas on free loopback ports."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator, Sequence
@@ -52,7 +50,7 @@ class RedisCluster:
             try:
                 with Redis(port=node.port, host="127.0.0.1", socket_timeout=1.0) as client:
                     said = client.execute_command("CLUSTER SLOTS")
-            except (RedisError, OSError):
+            except RedisError, OSError:
                 continue
             for first, last, (_, port, *_), *_ in said:
                 if first <= slot <= last:
@@ -100,7 +98,7 @@ class RedisCluster:
                     role = client.info("replication")
                     if role["role"] == "slave" and role["master_link_status"] != "up":
                         return False
-        except (RedisError, OSError):
+        except RedisError, OSError:
             return False
         return True
 
@@ -172,7 +170,7 @@ def _free_port() -> int:
         with socket.socket() as beside:
             try:
                 beside.bind(("127.0.0.1", port + 10_000))
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 continue
             return port
 

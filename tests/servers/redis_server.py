@@ -1,7 +1,5 @@
 """A real Redis server on a free loopback port, with a temporary data directory."""
 
-from __future__ import annotations
-
 import atexit
 import shutil
 import socket
@@ -115,7 +113,7 @@ def _wait_until_it_answers(port: int, process: subprocess.Popen[bytes], log: Pat
         while True:
             try:
                 client.ping()
-            except (exceptions.ConnectionError, exceptions.TimeoutError, TimeoutError):
+            except exceptions.ConnectionError, exceptions.TimeoutError, TimeoutError:
                 if process.poll() is not None or time.monotonic() > deadline:
                     words = log.read_text() if log.exists() else "no log"
                     raise TimeoutError(f"redis-server on port {port} does not answer: {words}") from None

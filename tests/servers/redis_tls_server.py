@@ -1,7 +1,5 @@
 """A real Redis server that requires TLS and a password, with a generated certificate."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import time
@@ -112,7 +110,7 @@ def _wait_until_it_answers(server: TlsRedisServer, process: subprocess.Popen[byt
         while True:
             try:
                 client.ping()
-            except (exceptions.ConnectionError, exceptions.TimeoutError, TimeoutError):
+            except exceptions.ConnectionError, exceptions.TimeoutError, TimeoutError:
                 if process.poll() is not None or time.monotonic() > deadline:
                     words = log.read_text() if log.exists() else "no log"
                     raise TimeoutError(

@@ -1,7 +1,5 @@
 """A bucket in moto's server on loopback, which stands in for Amazon S3."""
 
-from __future__ import annotations
-
 import os
 from uuid import uuid4
 

@@ -4,8 +4,6 @@ moto's queues are not thread-safe. A deletion replaces the list of a queue's mes
 being sent, and bring back one that another request has deleted.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

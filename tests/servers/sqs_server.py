@@ -4,8 +4,6 @@ It implements visibility timeouts, delays, long polls and receive counts. It doe
 permissions, or short polls that miss messages.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import subprocess
@@ -145,7 +143,7 @@ def _wait_until_it_answers(port: int, process: subprocess.Popen[bytes], log: Pat
     while True:
         try:
             urllib.request.urlopen(f"http://127.0.0.1:{port}/moto-api/", timeout=5).close()
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             if process.poll() is not None or time.monotonic() > deadline:
                 raise TimeoutError(f"moto on port {port} does not answer: {log.read_text()}") from None
             time.sleep(0.05)

@@ -1,7 +1,5 @@
 """Counts everything in a project's stores, and lets time pass for it."""
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

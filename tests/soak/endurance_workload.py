@@ -1,7 +1,5 @@
 """The tasks of the endurance soak. Each run appends its number to the file `ran`."""
 
-from __future__ import annotations
-
 import os
 
 from celery import group, shared_task

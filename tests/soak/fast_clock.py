@@ -3,8 +3,6 @@
 Between two jumps, time passes as usual, so timeouts keep their meaning. Servers keep the real time.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

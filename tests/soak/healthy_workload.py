@@ -1,7 +1,5 @@
 """The tasks and the sender of a small, healthy shop. The tasks only sleep."""
 
-from __future__ import annotations
-
 import random
 import time
 

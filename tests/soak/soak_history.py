@@ -1,7 +1,5 @@
 """Reads the history file of the mixed-workload soak and finds lost calls and exceeded limits."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ One worker, the recorder and the sender run throughout. Another worker is replac
 and SIGTERM. Results and history expire during the run. For the longer periods, the stored times are moved 32 days back.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import signal

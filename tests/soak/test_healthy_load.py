@@ -4,8 +4,6 @@ An alarm is an incident that `celeriac doctor` counts as a problem or as a chang
 rules are printed too; pass `-s` to see them as they occur.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """25 workers of 4 slots run a mixed load on one PostgreSQL server that allows 200 connections."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 

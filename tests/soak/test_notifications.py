@@ -1,7 +1,5 @@
 """Four faults each reach a webhook and a mail server once, with default settings. Pass `-s` to see the delays."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

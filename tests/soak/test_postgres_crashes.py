@@ -5,8 +5,6 @@ A server crash is SIGKILL to the postmaster and all its children, followed by cr
 keeps running, so this does not test the disk.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

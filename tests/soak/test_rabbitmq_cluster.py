@@ -3,8 +3,6 @@
 In each round, every node is drained, every node is restarted, and one has a memory alarm.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

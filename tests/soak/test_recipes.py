@@ -4,8 +4,6 @@ For each project in examples/recipes, the directory `recipes` has `PROJECT.py` w
 support/recipe_runner.py), and `PROJECT.toml`, which shortens the plan's waits under `[environments.soak]`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

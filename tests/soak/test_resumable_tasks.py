@@ -3,8 +3,6 @@
 A kill is SIGKILL to a process that is inside the task. Every 50th kills its whole worker, and the others only its slot.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -6,8 +6,6 @@ two real tasks, the notifier checks once, and the console serves pages. At a sca
 as often as on a real day.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator

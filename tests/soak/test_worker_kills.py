@@ -4,8 +4,6 @@ Three workers of four slots run tasks of 50 ms to 2 s, some of which retry. A ra
 at a random moment, and is replaced. Two tasks that kill their own worker are sent halfway through.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

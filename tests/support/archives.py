@@ -1,7 +1,5 @@
 """Unpacking of tar archives. `tarfile` has no filters before Python 3.11.4."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from tarfile import TarFile, TarInfo

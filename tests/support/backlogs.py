@@ -1,7 +1,5 @@
 """Long backlogs, which the broker's server makes by copying one message."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing

@@ -5,8 +5,6 @@ thread, which would break other tests that call `asyncio.run`. For the same reas
 is open.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

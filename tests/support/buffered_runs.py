@@ -1,7 +1,5 @@
 """Runs tasks as a worker does, with a result buffer that only the test flushes."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -7,8 +7,6 @@ processes are found by their environment in /proc, and a fork shows its parent's
 `python tests/support/command_line.py FD` runs the parent, which receives commands on the socket FD.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

@@ -4,8 +4,6 @@ A Dockerfile's steps run in directories that stand in for those of the image. Ea
 files and packages that its container would have.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -4,8 +4,6 @@ A cluster rejects fields with the wrong type or value, and drops unknown fields.
 former, and TypeScript the latter.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Asking `celeriac doctor` about a system that a test has started."""
 
-from __future__ import annotations
-
 import json
 
 from support.project import Project

@@ -1,7 +1,5 @@
 """A real Helm 3, either installed on the host or taken from an npm package."""
 
-from __future__ import annotations
-
 import shutil
 
 from support.npm_packages import npm_packages

@@ -1,7 +1,5 @@
 """Runs ready messages on any broker, for Celeriac's own tests. A project's tests use `simulation` instead."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

@@ -5,8 +5,6 @@ pytest's marker in its environment: servers, workers and their children. `mark_d
 `python tests/support/janitor.py MARK`.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import subprocess

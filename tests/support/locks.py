@@ -1,7 +1,5 @@
 """A semaphore made of file locks, as an independent check on Celeriac's concurrency limits."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -1,7 +1,5 @@
 """Stopping the background loops that a test's apps leave behind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

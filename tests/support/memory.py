@@ -1,7 +1,5 @@
 """The live memory of this process. Resident memory also includes what has been freed but not returned."""
 
-from __future__ import annotations
-
 import ctypes
 
 _FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"

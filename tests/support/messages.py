@@ -1,7 +1,5 @@
 """Fetching queued messages in a test, in place of a worker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

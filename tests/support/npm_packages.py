@@ -1,7 +1,5 @@
 """Installs pinned npm packages into the environment, for programs and data that are available only there."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ Each container is process 1 of its own PID namespace, on a read-only root, with 
 manifest. The host's /usr and this environment's Python stand in for the image's. The network is the host's loopback.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

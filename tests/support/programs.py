@@ -1,7 +1,5 @@
 """Finds and installs the external programs with which tests check rendered files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

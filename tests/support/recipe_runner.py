@@ -5,8 +5,6 @@ and runs in a thread of its own. Each `yield` waits for a deploy, which stops an
 other scenario has yielded or ended.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

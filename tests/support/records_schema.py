@@ -1,7 +1,5 @@
 """Creates empty SQLite records from a copy of their schema, because the migrations take longer than most tests."""
 
-from __future__ import annotations
-
 from sqlalchemy import Connection
 
 from celeriac.records.database import _run_alembic_upgrade

@@ -1,7 +1,5 @@
 """Counts the requests that a server receives during a block."""
 
-from __future__ import annotations
-
 import socket
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Monitors the slot counts of a project's workers through their heartbeat files."""
 
-from __future__ import annotations
-
 import threading
 import time
 from pathlib import Path

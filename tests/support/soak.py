@@ -1,7 +1,5 @@
 """Sets the size of soak tests, and saves their results as JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """Senders and consumers for tests of the SQS transport."""
 
-from __future__ import annotations
-
 import json
 import socket
 import time

@@ -1,7 +1,5 @@
 """Searches every row, key and stored value of a plan's stores for a planted text."""
 
-from __future__ import annotations
-
 import sqlite3
 from base64 import b64encode
 from collections.abc import Iterator

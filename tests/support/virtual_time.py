@@ -1,7 +1,5 @@
 """Runs one test on the simulator's threads and clocks. See the `virtual_time` fixture."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import time

@@ -1,7 +1,5 @@
 """`make bench` waits for an idle machine."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from benchmarks.__main__ import load_when_quiet

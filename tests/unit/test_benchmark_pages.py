@@ -1,7 +1,5 @@
 """The published benchmark tables are generated from the files in benchmarks/results/."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

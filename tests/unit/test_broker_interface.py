@@ -1,7 +1,5 @@
 """Code outside `transports` asks a broker for a capability, never for its identity."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An error's code is for people and their programs. Celeriac's own decisions use its class or an attribute."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What is tried again and again is logged once, and then once a minute."""
 
-from __future__ import annotations
-
 import time
 
 from celeriac import events

@@ -1,7 +1,5 @@
 """Celeriac beside a Celery or kombu that it does not work with."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

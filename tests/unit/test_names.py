@@ -1,7 +1,5 @@
 """Names that one Python version reads otherwise than the others."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every override accepts all the arguments of the Celery, kombu or Django method that it replaces."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import pkgutil

@@ -1,7 +1,5 @@
 """The package's description has no link that a package index cannot resolve."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import shutil

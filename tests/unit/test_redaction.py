@@ -1,7 +1,5 @@
 """What leaves the process: credentials hidden whatever they are made of, foreign text inert."""
 
-from __future__ import annotations
-
 import json
 import random
 import string

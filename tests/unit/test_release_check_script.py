@@ -1,7 +1,5 @@
 """The release check continues after a failure, and keeps each stage's result."""
 
-from __future__ import annotations
-
 import re
 import signal
 

@@ -1,7 +1,5 @@
 """The markers decide which cases CI runs, and the release check samples the rest."""
 
-from __future__ import annotations
-
 from itertools import combinations, product
 
 import pytest

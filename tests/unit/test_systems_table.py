@@ -1,7 +1,5 @@
 """The files and tests named in tests/examples/README.md exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """dramatiq on Redis, with the middleware that results and group callbacks require."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

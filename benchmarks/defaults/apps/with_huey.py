@@ -1,7 +1,5 @@
 """huey on Redis, as in its README."""
 
-from __future__ import annotations
-
 import os
 
 from huey import RedisHuey

@@ -4,8 +4,6 @@ The functions are coroutines, which the client awaits in a single event loop. ta
 can map over an earlier step's result, but it polls for the members to finish.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Makes each measured process report its count when it receives a signal. Python imports this at start-up."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

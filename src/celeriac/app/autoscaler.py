@@ -1,7 +1,5 @@
 """A `worker_autoscaler` that sizes a worker's pool by the backlog and `max_wait` of its queues."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`read_stream` and `aread_stream`, which find the app like `@celeriac.task` does."""
 
-from __future__ import annotations
-
 from celery import Celery, current_app
 
 from celeriac.app.setup.loading import load_default_app

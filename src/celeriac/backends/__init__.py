@@ -4,8 +4,6 @@ Celery selects a backend by the scheme of `result_backend`. If a store is unavai
 it acknowledges the task's message, so the task is redelivered instead of lost.
 """
 
-from __future__ import annotations
-
 #: Backend classes by URL scheme. The sqlite:// backend is registered as an entry point instead.
 BACKENDS = {
     "redis": "celeriac.backends.redis.backend:RedisBackend",

@@ -3,8 +3,6 @@
 Without a manifest the body exists only in the parts' messages, and is lost with them.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time
@@ -75,7 +73,7 @@ class ChordsBeingSent:
             if getattr(app.amqp, "is_sending_in_transaction", False):
                 note["unsent"] = True
             return json.dumps(note).encode()
-        except (TypeError, ValueError, RecursionError):
+        except TypeError, ValueError, RecursionError:
             return b""
 
 

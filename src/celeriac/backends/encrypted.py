@@ -4,8 +4,6 @@ As with a large result, the backend holds a *summary* with the task's id and sta
 before the summary's last byte, so a reader that does not know the format gets an error instead of a wrong value.
 """
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator

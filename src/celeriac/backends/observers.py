@@ -1,7 +1,5 @@
 """Decides whether a task's result may wait in the buffer, or must be stored before the worker continues."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import signals

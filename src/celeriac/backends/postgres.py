@@ -3,8 +3,6 @@
 This backend has its own tables. It does not read the results of Celery's `db+postgresql://` backend.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any

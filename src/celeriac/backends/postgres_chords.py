@@ -1,7 +1,5 @@
 """Chord state on PostgreSQL, where each statement costs a round trip and each commit a disk sync."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kombu.utils.encoding import str_to_bytes

@@ -1,7 +1,5 @@
 """The PostgreSQL results database, with timeouts, coded errors and notifications for waiting callers."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import re

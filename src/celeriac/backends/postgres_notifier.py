@@ -1,7 +1,5 @@
 """Notifications of new results on PostgreSQL."""
 
-from __future__ import annotations
-
 import threading
 import time
 import weakref

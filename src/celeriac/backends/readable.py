@@ -1,7 +1,5 @@
 """Keeps a task from storing a state that would make every read of its result raise."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chord state in two SQL tables. `celeriac.backends.chords` describes the states."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import TYPE_CHECKING, Any

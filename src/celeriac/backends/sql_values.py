@@ -4,8 +4,6 @@ The key of a task refers to its result, and the key of a group to the saved grou
 of groups, under a prefix, and expire like them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -134,7 +132,7 @@ class SqlKeyValueMixin(ResultBackend):
     def _state_in(self, payload: bytes) -> str:
         try:
             return str(self.decode(payload)["status"])
-        except (DecodeError, KeyError, TypeError):
+        except DecodeError, KeyError, TypeError:
             return states.PENDING
 
 

@@ -4,8 +4,6 @@ Any number of processes and threads can share the file. If it is locked, corrupt
 coded `ResultsError` is raised and the file is left unchanged.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -5,8 +5,6 @@ next checkpoint. That is acceptable because a result only reports on work, and t
 state has no other copy, so `transaction` syncs it to disk.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Iterator, Sequence

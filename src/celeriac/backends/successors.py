@@ -1,7 +1,5 @@
 """The first and last tasks of a canvas, and those that will not run because an earlier task has failed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -103,7 +101,7 @@ def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamT
     try:
         task_id, rows = json.loads(TaskMessage(headers=dict(headers)).successors or "")
         return [DownstreamTask(*row) for row in rows[:_MAX_LISTED]] if task_id == headers["id"] else []
-    except (KeyError, TypeError, ValueError, RecursionError):
+    except KeyError, TypeError, ValueError, RecursionError:
         return []
 
 

@@ -1,7 +1,5 @@
 """Waiting for results by reading the store whenever it may have changed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The `celeriac audit` command."""
 
-from __future__ import annotations
-
 import time
 
 import click

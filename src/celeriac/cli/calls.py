@@ -1,7 +1,5 @@
 """Command-line options for editing a task's arguments."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -60,7 +58,7 @@ def describe_replaced_strings(call: DecodedCall, change: CallEdit) -> Iterator[s
         try:
             for step in path.split("."):
                 old = old[step] if isinstance(old, dict) else old[int(step)]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             continue
         if isinstance(old, str) and not isinstance(value, str):
             example = f'{path}="VALUE"'

@@ -1,7 +1,5 @@
 """`celeriac check`, which validates the plan, the app and a release."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ Each app is imported in a child process, once for each environment. An import ca
 environment variables, and none of that may affect the rendered files.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Shell completion for commands and for the names in the plan."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The project that a command works on: its plan and its Celery app, each loaded on first use."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

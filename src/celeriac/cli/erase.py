@@ -1,7 +1,5 @@
 """`celeriac erase`: delete the data of some tasks, or of one key."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`celeriac drain` and `celeriac probe`: stop this host's workers gracefully, or check their health."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

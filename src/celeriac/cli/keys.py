@@ -1,7 +1,5 @@
 """The `celeriac keys` commands."""
 
-from __future__ import annotations
-
 import click
 
 from celeriac.cli.output import echo_unredacted

@@ -1,7 +1,5 @@
 """`celeriac metrics`: serve metrics and health checks for one host."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import click

@@ -3,8 +3,6 @@
 `dateutil` and `csv.Sniffer` are not used, because they guess where a file must be refused.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`celeriac notifier` and `celeriac incidents`: report incidents, and list those that were recorded."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The in-memory plan with which commands observe a broker whose application does not use Celeriac."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The part of `celeriac plan` that shows each task's policy, and where each setting comes from."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 

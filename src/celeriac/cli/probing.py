@@ -5,8 +5,6 @@ because gevent must patch the standard library first. `celeriac up` outlives man
 A child process therefore imports it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

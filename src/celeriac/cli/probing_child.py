@@ -1,7 +1,5 @@
 """The child process of `celeriac.cli.probing`, which imports the application."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

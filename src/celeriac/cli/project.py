@@ -1,7 +1,5 @@
 """The commands for getting started: `celeriac init`, `new`, `adopt` and `tutorial`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Counting stops at malformed text, which the parser then reports with its line.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import re

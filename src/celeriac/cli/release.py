@@ -1,7 +1,5 @@
 """`celeriac release`: run the plan's release command once for this version of the project."""
 
-from __future__ import annotations
-
 import click
 
 from celeriac.cli.context import Project, pass_project

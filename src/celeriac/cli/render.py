@@ -1,7 +1,5 @@
 """`celeriac render`, which generates deployment files from the plan."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

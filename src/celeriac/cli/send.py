@@ -1,7 +1,5 @@
 """`celeriac send`: send one task and wait for its result if asked, or send a file of calls."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys
@@ -182,7 +180,7 @@ def parse_json_or_text(text: str) -> Any:
     """Parse the text as JSON, or return it unchanged if it is not JSON."""
     try:
         return json.loads(text.removeprefix("\ufeff"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

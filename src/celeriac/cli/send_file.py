@@ -1,7 +1,5 @@
 """`celeriac send --from`: check the calls of a file, and print or send them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

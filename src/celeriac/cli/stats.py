@@ -1,7 +1,5 @@
 """`celeriac stats`: per-task statistics and recommended pool settings."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import closing, redirect_stdout
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Recognition of the rows of totals that spreadsheets and reports add to a table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The `credential_provider` of a Redis or PostgreSQL URL, which supplies a password that rotates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Closes the connections of a pool process that has no work."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """What the stores on PostgreSQL share: their connection parameters, the errors that they retry, and when pools grow."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 #: Whose tables a connection uses: those of the records, those of another store, or the application's own.

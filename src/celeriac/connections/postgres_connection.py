@@ -1,7 +1,5 @@
 """The one way in which Celeriac connects to PostgreSQL, directly or through a pooler such as PgBouncer."""
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """SQLAlchemy engines that borrow their connections from the process's `ConnectionPool`."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager

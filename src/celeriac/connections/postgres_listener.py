@@ -1,7 +1,5 @@
 """LISTEN on one connection per process, for the broker and the result backend."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable
@@ -151,7 +149,7 @@ class NotificationListener:
                     self._is_deliverable = not session.is_pooled or _passes_notifications(session, self._url)
                     backoff.reset()
                     self._listen(session, waker)
-            except (psycopg.Error, PlanError, OSError):
+            except psycopg.Error, PlanError, OSError:
                 time.sleep(backoff.next_delay_s())
 
     def _listen(self, session: AutocommitConnection, waker: EventLoopWaker) -> None:

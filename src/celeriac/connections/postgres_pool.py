@@ -1,7 +1,5 @@
 """The connections to a PostgreSQL database that all stores of one process share."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict, deque

@@ -6,8 +6,6 @@ own. An empty marker table therefore records that `celeriac` was chosen, and the
 includes the default schema, because another project in the database may have a different one.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A character that the encoding lacks is stored as DEL and six hexadecimal digits,
 characters are stored unchanged, so that other clients can read them. The escape is also valid inside a JSON string.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from functools import cache

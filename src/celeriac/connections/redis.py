@@ -1,7 +1,5 @@
 """Redis clients for results and coordination, which connect with the same settings as the broker."""
 
-from __future__ import annotations
-
 import importlib.util
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

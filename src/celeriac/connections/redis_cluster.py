@@ -1,7 +1,5 @@
 """The topology of a Redis Cluster: which master serves which keys."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence

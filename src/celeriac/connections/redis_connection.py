@@ -1,7 +1,5 @@
 """What all Redis connections have in common: TCP keepalives, and timeouts that observe the caller's deadline."""
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable
@@ -132,7 +130,7 @@ class DeadlineMixin:
             sock.settimeout(timeout_s)
         try:
             return call(*args, **kwargs)
-        except (exceptions.TimeoutError, TimeoutError):
+        except exceptions.TimeoutError, TimeoutError:
             self._record_timeout()
             raise
         finally:

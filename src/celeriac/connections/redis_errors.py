@@ -4,8 +4,6 @@ redis-py strips the code from errors that have their own class. Other errors (NO
 the errors that Redis 6 wraps when they occur in a script.
 """
 
-from __future__ import annotations
-
 import re
 from enum import Enum
 

@@ -3,8 +3,6 @@
 One of the waiting threads, the leader, reads for all of them. A caller that waits alone needs no other thread.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """The connection options that all Redis clients share. Importing this does not import redis."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

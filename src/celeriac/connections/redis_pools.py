@@ -1,7 +1,5 @@
 """Connection pools for every form of Redis URL: one server, a failover list, Sentinel and Redis Cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Execution of Lua scripts on dedicated connections, with less overhead than redis-py's client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

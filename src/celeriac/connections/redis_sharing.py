@@ -5,8 +5,6 @@ rarely uses two of them at once, so with `share_connections` they take turns on 
 for long, for example for a blocking command or a subscription, may keep it, and the others continue on a new one.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Hashable
 from functools import cache
@@ -125,7 +123,7 @@ def is_idle_connection_usable(connection: Any) -> bool:
     try:
         # With TLS, the input may be a protocol record without data.
         return not connection.can_read()
-    except (RedisError, OSError):
+    except RedisError, OSError:
         return False
 
 

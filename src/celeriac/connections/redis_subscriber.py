@@ -1,7 +1,5 @@
 """A Redis subscription that notices when its connection has gone silent."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Encoding of commands in the Redis protocol (RESP), with less overhead than redis-py's encoder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 Argument = bytes | str | int

@@ -1,7 +1,5 @@
 """SQL for samples of a fixed size, from which the counts of a large table are estimated."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lua scripts for Redis, and the encoding of their calls."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Reclamation of an SQLite file's free pages, in steps that block writers only briefly."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time

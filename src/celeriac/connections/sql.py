@@ -1,7 +1,5 @@
 """SQLAlchemy engines for SQLite files and PostgreSQL servers."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import logging

@@ -1,7 +1,5 @@
 """SQLite files that are private to their owner and shared between processes."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import sys

@@ -6,8 +6,6 @@ durable: the log is recovered in order, and SQLite syncs the database before it 
 share one disk flush, and one sync covers all earlier commits.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys
@@ -92,7 +90,7 @@ def _sync_file(descriptor: int) -> None:
         try:
             # On macOS, fsync() does not flush the drive's cache.
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-        except (OSError, AttributeError):
+        except OSError, AttributeError:
             os.fsync(descriptor)
     else:
         getattr(os, "fdatasync", os.fsync)(descriptor)

@@ -1,7 +1,5 @@
 """Circuit breakers as one user may see them. A name that the plan does not declare is hidden like a key."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Charts of the recent activity of a task, a worker or a queue, in the form that charts.js draws."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from typing import Any

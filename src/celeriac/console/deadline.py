@@ -1,7 +1,5 @@
 """A time limit for request handlers, so that a frozen store causes an error response instead of a hang."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

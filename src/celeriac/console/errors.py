@@ -1,7 +1,5 @@
 """Error responses: JSON for API clients, and plain text for requests that are denied access."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The console's health checks, which run in the background so that no page has to wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from celeriac.doctor import DoctorReport

@@ -1,7 +1,5 @@
 """The navigation menu, with counts of the items that need attention."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from celeriac.console import reads

@@ -1,7 +1,5 @@
 """The OpenAPI description of the JSON API, generated from the route table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

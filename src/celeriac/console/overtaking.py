@@ -1,7 +1,5 @@
 """Tells a user whose action has come too late who has acted first. The audit log has the answer."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The template environment and its filters. All task data is escaped, and credentials in it are hidden."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time
@@ -211,7 +209,7 @@ def mark_up_task_ids_and_times(sentence: str, root: str) -> Markup:
 def _time_text_to_html_element(text: str) -> Markup | str:
     try:
         return format_time(datetime.strptime(text, "%Y-%m-%d %H:%M:%S").astimezone().timestamp())
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return text
 
 

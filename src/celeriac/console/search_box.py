@@ -1,7 +1,5 @@
 """The text of the search box: free text, and filters of the form `name:value` or `name:"a value"`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

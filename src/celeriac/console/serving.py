@@ -1,7 +1,5 @@
 """Runs the console's HTTP server."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Callable

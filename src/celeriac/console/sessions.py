@@ -1,7 +1,5 @@
 """Ends single sign-on sessions. A session is a signed cookie, of which a copy would stay valid after signing out."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Each rendered page has a random id, which its forms send. The first submission w
 fields is claimed in the coordination store, and the others get its result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time
@@ -124,7 +122,7 @@ class FormSubmissions:
 
         try:
             return start_call(claim, own_thread=True).result(_STORE_TIMEOUT_S)
-        except (CeleriacError, TimeoutError):
+        except CeleriacError, TimeoutError:
             return ABSENT, None
 
     def _record(self, key: str, version: int, submission: _Submission) -> None:

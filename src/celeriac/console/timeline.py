@@ -1,7 +1,5 @@
 """The timeline on a task's page: its events, and the edits, replays and discards of its dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Estimates of when queues will be empty, from their lengths in the last 90 seconds."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Iterable

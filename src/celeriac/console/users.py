@@ -1,7 +1,5 @@
 """Authentication by the plan's passwords and sessions, and each user's permissions."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hmac
@@ -136,7 +134,7 @@ def _lower_ascii(address: str) -> str:
 def _decode_basic_auth(credentials: str) -> tuple[str, str]:
     try:
         name, _, password = base64.b64decode(credentials, validate=True).decode().partition(":")
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return "", ""
     return name, password
 

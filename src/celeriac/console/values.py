@@ -1,7 +1,5 @@
 """Formats arguments for reading. They are text in JSON or Python syntax, and may be masked or cut off."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

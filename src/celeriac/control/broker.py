@@ -1,7 +1,5 @@
 """The state of the queues and their consumers, compared with the plan."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -340,7 +338,7 @@ def is_recorder_missing(plan: Plan, load: LoadApp) -> bool:
     """Return whether the broker shows that no recorder is running. It is False if the broker cannot tell."""
     try:
         reports = queue_reports_without_dead_letter_counts(plan, load)
-    except (CeleriacError, OSError):  # An outage is reported elsewhere.
+    except CeleriacError, OSError:  # An outage is reported elsewhere.
         return False
     return any(queue.name == plan.letters.queue and queue.consumers == 0 for queue in reports)
 
@@ -415,7 +413,7 @@ def require_celeriac_workers(plan: Plan, load: LoadApp, action: str, queue: str 
     if not plan.observing:
         try:
             names = _find_workers_without_celeriac(plan, load, {queue} if queue else set(plan.queues))
-        except (BrokerUnavailable, AppError):
+        except BrokerUnavailable, AppError:
             return  # The action must remain possible during an outage.
         if not names:
             return

@@ -1,7 +1,5 @@
 """Listing, showing and following the history of task runs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta

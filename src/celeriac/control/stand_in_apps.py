@@ -1,7 +1,5 @@
 """Apps without tasks, for commands that need a broker but should not import the application."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

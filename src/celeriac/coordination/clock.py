@@ -1,7 +1,5 @@
 """The time of a coordination store, which all hosts use instead of their own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Lightweight readers for workers that poll a document and never write to the store."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Sequence

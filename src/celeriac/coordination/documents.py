@@ -1,7 +1,5 @@
 """Conditional updates of one versioned document. Functions raise `CoordinationError` during an outage."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta

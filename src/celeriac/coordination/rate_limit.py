@@ -24,8 +24,6 @@ Rejected alternatives:
     - Not fetching while the limit is reached also blocks the other tasks in the queue.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The protocol for the copies of running tasks whose messages the broker no longer has."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Literal, NamedTuple, Protocol
 

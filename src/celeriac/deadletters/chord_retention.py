@@ -1,7 +1,5 @@
 """Keeps a failed chord for exactly as long as replaying a dead letter could complete it."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

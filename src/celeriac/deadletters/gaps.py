@@ -1,7 +1,5 @@
 """Placeholders that stand in for the results of lost header tasks in the arguments of a chord's body."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Converting any message from the dead-letter queue into a `Letter`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping
@@ -121,7 +119,7 @@ def parse_json_or_none(body: bytes) -> Any:
     """Parse JSON without kombu's type conversions. Return None if it is invalid."""
     try:
         return json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -5,8 +5,6 @@ broker loses it, or a worker crashes after acknowledging it early. The recorder 
 results if it can. Otherwise it fails the chord and turns the body into a dead letter.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

@@ -4,8 +4,6 @@ Plans that share a broker also share its dead-letter queue. A recorder that rece
 to a queue that only that plan reads. These queues exist only where a broker is shared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

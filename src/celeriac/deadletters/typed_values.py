@@ -1,7 +1,5 @@
 """Keeps the types of a call that was not sent as JSON, although an operator edits its JSON form."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The variables that make a deployed process load the same application as the command that rendered it."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

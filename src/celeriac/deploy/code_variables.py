@@ -1,7 +1,5 @@
 """Finds the environment variables that an application's code reads, but that its containers would not receive."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

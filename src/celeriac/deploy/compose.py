@@ -1,7 +1,5 @@
 """The Docker Compose renderer: one service for each pool, supporting process and local server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """The Dockerfile renderer: one non-root image for all processes, with dependencies in a separate layer."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

@@ -1,7 +1,5 @@
 """The environment variables of deployed processes, and the `.env.example` file that lists them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Literal

@@ -1,7 +1,5 @@
 """Writing rendered files to a directory without overwriting manual edits."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Finds the variables that a plan reads, but that would have no effect on its rendered files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

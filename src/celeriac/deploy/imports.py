@@ -1,7 +1,5 @@
 """Finds the files and packages that a project's app imports, by reading its source files instead of running them."""
 
-from __future__ import annotations
-
 import ast
 import sys
 import warnings
@@ -67,7 +65,7 @@ def _parse(file: Path) -> ast.AST:
     try:
         with warnings.catch_warnings(action="ignore"):
             return ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return ast.Module(body=[], type_ignores=[])
 
 

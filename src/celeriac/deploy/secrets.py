@@ -1,7 +1,5 @@
 """Keeps the credentials that are written in a plan out of the rendered files."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The SQL renderer: the statements that create a plan's PostgreSQL tables, with one file for each database."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator
 
 from sqlalchemy import MetaData, Table, make_url

@@ -1,7 +1,5 @@
 """Checks that no store of a plan is on a disk that disappears with its container."""
 
-from __future__ import annotations
-
 import posixpath
 from collections.abc import Iterable
 from pathlib import PurePosixPath

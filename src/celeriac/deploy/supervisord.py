@@ -1,7 +1,5 @@
 """The supervisord renderer: one program for each pool and supporting process, all in one group."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

@@ -1,7 +1,5 @@
 """The systemd renderer: a template unit for each pool, a service for each other process, and one target for all."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """The targets of `celeriac render`, and the checks that their renderers share."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import re

@@ -3,8 +3,6 @@
 The present comes from the readings of the doctor's rules, so that the two cannot disagree.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

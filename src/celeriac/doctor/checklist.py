@@ -3,8 +3,6 @@
 It evaluates only the plan and the app's settings. The doctor's rules examine the running system.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Evaluation of the rules against one snapshot. A failed reading or rule does not affect the others."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Findings, rules, and the formatting helpers that rules share."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, Self

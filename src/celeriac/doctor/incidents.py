@@ -1,7 +1,5 @@
 """Joins findings into incidents: one cause with its symptoms, ranked by the work that they affect."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Self

@@ -1,7 +1,5 @@
 """Muting an incident, so that it no longer counts as trouble."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import closing

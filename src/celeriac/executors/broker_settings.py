@@ -1,7 +1,5 @@
 """The step that adapts the broker's settings to a worker's tasks, and warns of those that it cannot change."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import bootsteps

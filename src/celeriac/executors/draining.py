@@ -3,8 +3,6 @@
 Celery stops remote control before that wait, so only SIGQUIT or SIGKILL could end a hung task.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any

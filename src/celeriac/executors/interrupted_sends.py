@@ -3,8 +3,6 @@
 Celery logs and ignores an exception in a signal receiver, and kombu wraps one in a serializer.
 """
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

@@ -1,7 +1,5 @@
 """Which tasks an executor can interrupt, and the limits that a partition can exceed because it cannot."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """The standard library's queue listeners, whose threads a fork does not copy."""
 
-from __future__ import annotations
-
 import queue
 from contextlib import suppress
 from logging.handlers import QueueListener

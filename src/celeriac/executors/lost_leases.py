@@ -4,8 +4,6 @@ The task is terminated like one that a cold shutdown cancels, so its `finally` b
 that. Its outcome is `Interrupted`: it stores no result, sends no further step and spends no retry.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

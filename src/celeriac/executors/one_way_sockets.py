@@ -1,7 +1,5 @@
 """The sockets of logging handlers and metrics clients. No reply can go astray on them, and some never reconnect."""
 
-from __future__ import annotations
-
 import io
 import socket
 import sys

@@ -4,8 +4,6 @@ A task in one of the worker's threads is inspected directly. A child process wri
 signal, which also works while it is blocked in C code. That requires Linux.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import linecache
 import os

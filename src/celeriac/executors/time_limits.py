@@ -1,7 +1,5 @@
 """The time limits that are set in application code: the longest ones, and those that a pool cannot enforce."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta

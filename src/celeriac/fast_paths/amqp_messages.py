@@ -6,8 +6,6 @@ such as those with several body frames or a date in a header, are still left to 
 Source: AMQP 0-9-1, sections 4.2.3 to 4.2.6, with RabbitMQ's table field types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 from struct import Struct, error
@@ -93,7 +91,7 @@ def decode_delivery(data: bytes, at: int) -> DecodedDelivery | None:
             frame_args=data[at + _FRAME_OVERHEAD - 1 : header - 1],
         )
         message.properties = _read_properties(data, header + _HEADER.size, flags)
-    except (ValueError, IndexError, error):
+    except ValueError, IndexError, error:
         return None
     return DecodedDelivery(number, tag, delivery_tag, bool(bits & 1), exchange, routing_key, message, end)
 
@@ -156,7 +154,7 @@ def encode_publish_frames(
         if type(body) is str:
             body = body.encode(properties.setdefault("content_encoding", "utf-8"))
         header = _encode_properties(properties)
-    except (ValueError, LookupError, OverflowError, TypeError, AttributeError):
+    except ValueError, LookupError, OverflowError, TypeError, AttributeError:
         return None
     length = len(body)
     if length + _FRAME_OVERHEAD > most_bytes:

@@ -7,8 +7,6 @@ field.
 Source: AMQP 0-9-1, section 4.2.5.5, with RabbitMQ's field types.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache

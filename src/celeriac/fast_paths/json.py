@@ -4,8 +4,6 @@ kombu still decodes its own representations of dates and other custom types. It 
 has registered another serializer as "json".
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

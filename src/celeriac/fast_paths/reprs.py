@@ -3,8 +3,6 @@
 It handles JSON-like values that need no truncation, and leaves all others to Celery.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ Copying and formatting the traceback is a quarter of the cost of a retry. Most o
 locations, which are the same every time that a task retries for the same reason, so it is cached.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable

@@ -4,8 +4,6 @@ It is a copy of `Task.apply_async` and `Celery.send_task` that supports only com
 in the same order, sends the same signals and produces the same message.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

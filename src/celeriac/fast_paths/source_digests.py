@@ -1,7 +1,5 @@
 """Checks that Celery's version has been tested, and that copied library functions still have the same source."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
@@ -77,7 +75,7 @@ def source_digest(name: str) -> str:
             found = found.func
         code = found.__code__
         lines = _read_source_file_lines(code.co_filename)
-    except (ImportError, KeyError, AttributeError, OSError, UnicodeError):
+    except ImportError, KeyError, AttributeError, OSError, UnicodeError:
         return ""
     return sha256("\n".join(_function_lines_without_comments(code, lines)).encode()).hexdigest()[:12]
 

@@ -5,8 +5,6 @@ can decode it again after reading it from a pipe. A pool without a pipe can reus
 is Celery's own code or a copy of it, in the same order.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

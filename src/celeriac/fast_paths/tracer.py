@@ -4,8 +4,6 @@ Tasks with methods such as `before_start` use Celery's tracer. That takes 44 µs
 including the task's policy.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable
@@ -156,7 +154,7 @@ def _build_minimal_tracer(
                 finally:
                     tasks.pop(thread_id, None)
                     requests.pop(thread_id, None)
-        except (MemoryError, Reject):
+        except MemoryError, Reject:
             raise
         except Exception as error:
             # The outcome could not be stored.

@@ -1,7 +1,5 @@
 """Tells a worker's background loops whether it is idle, so that they can poll slowly."""
 
-from __future__ import annotations
-
 from celery.worker import state
 
 

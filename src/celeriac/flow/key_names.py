@@ -1,7 +1,5 @@
 """The names that flow control uses in the coordination store. They are a stored format."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from datetime import timedelta

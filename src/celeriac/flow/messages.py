@@ -1,7 +1,5 @@
 """The ticket and the stored form of a message in the coordination store."""
 
-from __future__ import annotations
-
 import time
 from uuid import uuid4
 

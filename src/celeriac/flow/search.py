@@ -1,7 +1,5 @@
 """What flow control needs to know about the tasks outside its own store. `app.pending` implements it."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

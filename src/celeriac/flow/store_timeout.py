@@ -1,7 +1,5 @@
 """Bounds the time that a sender spends on the coordination store, whatever the timeouts of its driver."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A call is reported only if it reveals nothing that the task's history would hide.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -82,7 +80,7 @@ def encode_call(request: Any, allowed: Arguments) -> str | None:
         return None
     try:
         text: str = _json.dumps(call)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return None
     has_secret = redacted(text) != text or redacted_values(call) != list(call)
     return None if has_secret or len(text) > CALL_CHARS_MAX else text
@@ -94,7 +92,7 @@ def decode_call(text: str) -> ExactCall | None:
         match _json.loads(text):
             case [list(args), dict(kwargs), dict(options)] if isinstance(options.get("headers", {}), dict):
                 return ExactCall(args, kwargs, options)
-    except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError):
+    except ValueError, TypeError, KeyError, ArithmeticError, RecursionError:
         pass
     return None
 
@@ -134,7 +132,7 @@ def _is_shown_in_full(shown: object, *forms: object) -> bool:
         return len(str(shown)) <= CALL_CHARS_MAX and bool(
             _json.dumps(ast.literal_eval(str(shown))) == _json.dumps(forms[0])
         )
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         return False
 
 

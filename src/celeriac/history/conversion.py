@@ -1,7 +1,5 @@
 """Conversion of Celery's task events into run records, with only the arguments that the plan allows to be stored."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -80,11 +78,11 @@ def decode_event_batch(body: bytes | str) -> Iterator[object]:
     decoded: Any
     try:
         decoded = msgspec.json.decode(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         try:
             # The standard decoder is slower, but accepts lone surrogates, NaN and invalid UTF-8.
             decoded = json.loads(body if isinstance(body, str) else body.decode("utf-8", "replace"))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise UnreadableEvent("it is not JSON") from None
     yield from decoded if isinstance(decoded, list) else [decoded]
 

@@ -1,7 +1,5 @@
 """The run recorder, which consumes task events and writes them to the history."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A worker sends its events in batches, after it has acknowledged their tasks. If 
 do not run again, and only the result backend knows that they have ended.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

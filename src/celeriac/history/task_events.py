@@ -4,8 +4,6 @@ Celery flushes events in every iteration of the worker's loop, whereas this disp
 of a second. They keep Celery's format and exchange, so Flower and `celery events` can still read them.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterable, Sequence
@@ -342,7 +340,7 @@ def _encode_event(event: dict[str, Any]) -> bytes:
     """Return an event as a JSON object."""
     try:
         return _encode(event)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         # kombu's encoder is slower, but also accepts values such as lone surrogates.
         encoded: bytes = str_to_bytes(dumps(event, serializer="json")[2])
         return encoded.strip()

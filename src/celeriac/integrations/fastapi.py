@@ -1,7 +1,5 @@
 """The FastAPI integration: a lifespan, a sender dependency and health check routes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 from celery import Celery

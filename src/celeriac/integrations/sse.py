@@ -1,7 +1,5 @@
 """A task's stream in the format of Server-Sent Events, for any web framework."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

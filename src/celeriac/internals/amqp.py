@@ -1,7 +1,5 @@
 """Wrappers for the private APIs of py-amqp and kombu's AMQP transport, which let a channel outlive its connection."""
 
-from __future__ import annotations
-
 import _socket
 import math
 import socket
@@ -82,7 +80,7 @@ class BufferedTcpTransport(TCPTransport):
         """Append the available data to the buffer without blocking, and return whether there was any."""
         try:
             received = self.sock.recv(_READ_BYTES, socket.MSG_DONTWAIT)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return False
         except OSError:
             self.connected = False
@@ -104,7 +102,7 @@ class BufferedTcpTransport(TCPTransport):
         while len(self._received) < end:
             try:
                 received = self.sock.recv(_READ_BYTES)
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 if initial and self.raise_on_initial_eintr:
                     raise TimeoutError from None
                 continue

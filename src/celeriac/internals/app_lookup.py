@@ -1,7 +1,5 @@
 """Finding the app that a `celery -A` value names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.app import utils

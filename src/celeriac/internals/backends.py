@@ -4,8 +4,6 @@ Celery 5.6 retries only when it stores or reads a result, and does not compress 
 retries and the compression format of 5.7.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Wrappers for billiard's private API."""
 
-from __future__ import annotations
-
 import multiprocessing.process
 from typing import Any
 

@@ -3,8 +3,6 @@
 These go wrong before Celery calls the app, so methods of its classes are replaced. Other apps are unaffected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wrappers for Celery's private API."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 import threading

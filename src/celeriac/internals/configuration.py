@@ -8,8 +8,6 @@ namespaced setting hides an assignment to `conf.task_routes`, and their `value_s
 Reading `conf.name` always returns the value that Celery uses. Everything else goes through this module.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from typing import Any

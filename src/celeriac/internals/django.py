@@ -1,7 +1,5 @@
 """Django's open transactions. Only a private attribute tells those of the application from that of a `TestCase`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

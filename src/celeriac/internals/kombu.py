@@ -1,7 +1,5 @@
 """Wrappers for kombu's private API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any

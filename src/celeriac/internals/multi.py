@@ -1,7 +1,5 @@
 """The private part of the parser of `celery multi`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.apps.multi import MultiParser, build_nodename

@@ -5,8 +5,6 @@ The tracer raises if a task's failure cannot be stored, if an `on_failure` hook 
 stay unacknowledged until the worker stops.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wrappers for the private API of Celery's prefork pool. To save memory, only prefork workers import this."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.concurrency.asynpool import AsynPool, _get_job_writer

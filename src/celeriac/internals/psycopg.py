@@ -1,7 +1,5 @@
 """Connection state that psycopg has no public interface for."""
 
-from __future__ import annotations
-
 import inspect
 from importlib import import_module
 from typing import Any

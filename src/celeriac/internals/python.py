@@ -1,7 +1,5 @@
 """What differs between the supported versions of Python, and wrappers for its private API."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import threading

@@ -1,7 +1,5 @@
 """redis-py connections that look up their server each time they connect, because the master can change."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable
 from typing import Any

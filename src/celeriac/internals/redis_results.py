@@ -1,7 +1,5 @@
 """The private parts of Celery's Redis backend and of its tracking of pending results."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """kombu's Redis channels, with public names for the private members that Celeriac uses or overrides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Wrappers for Celery's private publishing API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import update_wrapper

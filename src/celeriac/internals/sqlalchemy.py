@@ -1,7 +1,5 @@
 """Connection state that SQLAlchemy 2.0 and 2.1 have no common public interface for, and their bridge to asyncio."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy import Connection, Engine

@@ -3,8 +3,6 @@
 The private methods are the hooks of third-party dialects. If SQLAlchemy renames one, it just makes that request again.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg

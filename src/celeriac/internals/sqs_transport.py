@@ -1,7 +1,5 @@
 """kombu's SQS channel, with public names for its private hooks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kombu.transport import SQS as stock  # noqa: N811 - a module

@@ -3,8 +3,6 @@
 Only a full garbage collection would free them, and an idle process never runs one.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from inspect import CO_ASYNC_GENERATOR, CO_COROUTINE, CO_GENERATOR
 from traceback import walk_tb

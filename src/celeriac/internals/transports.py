@@ -1,7 +1,5 @@
 """kombu's virtual transport, with public names for the private members that consuming channels need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

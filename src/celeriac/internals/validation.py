@@ -1,7 +1,5 @@
 """Access to the wrapper that Celery puts around the function of a task with `pydantic=True`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import lru_cache, partial

@@ -1,7 +1,5 @@
 """Wrappers for the private APIs of Celery's worker and pools. Only workers import this module."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from inspect import signature

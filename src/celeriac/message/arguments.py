@@ -15,8 +15,6 @@ Layers are read from the task's class. Celery, Celeriac and tracers replace `tas
 others, and their wrappers copy a `__signature__` that still includes `self`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys
@@ -101,7 +99,7 @@ def declared_signature(task: Any) -> Signature | None:
     """Return the signature of a task's function, beneath its decorators and without `self`, if it has one."""
     try:
         return inspect.signature(_declared_run(task))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
 
 
@@ -418,7 +416,7 @@ def _only_forwards(layer: _Layer, nodes: list[ast.AST], callees: tuple[str, ...]
 def _source_nodes(function: Any) -> list[ast.AST]:
     try:
         return list(ast.walk(ast.parse(dedent(inspect.getsource(function.__code__)))))
-    except (AttributeError, OSError, TypeError, SyntaxError):
+    except AttributeError, OSError, TypeError, SyntaxError:
         return []
 
 

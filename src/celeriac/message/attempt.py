@@ -15,8 +15,6 @@ The answers add up: a retry that has been deferred is both. Only a replay starts
 same message as before, so only its broker can tell that it may have run (`worker.runs`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -3,8 +3,6 @@
 A *record* is a JSON list of messages with their routes. The spool, the outbox and the coordination store hold records.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 from base64 import b64decode, b64encode

@@ -4,8 +4,6 @@ A field that is added here and set in `describe` is recorded in the history, and
 show`, the task's page and the API. See "From a message to a page" in ARCHITECTURE.md.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

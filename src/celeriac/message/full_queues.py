@@ -5,8 +5,6 @@ would lose that work, and its sender may be the worker that would make room. Its
 a repeat or a dead letter, or it has an idempotency key other than that of a send.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A key must outlast every process that may still publish its message, and a froze
 sender therefore *releases* its keys only if it has recorded the send, and no other process has ever taken it over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The error for a value of a call that Python cannot traverse."""
 
-from __future__ import annotations
-
 from celeriac.errors import SendingError
 
 

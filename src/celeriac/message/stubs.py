@@ -1,7 +1,5 @@
 """How to recognize a message whose body is in the payload store. See `celeriac.payloads.calls`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from operator import methodcaller
 from typing import Any

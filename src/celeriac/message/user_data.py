@@ -4,8 +4,6 @@ Text in a field without a mark counts as users' data, so a new field is hidden u
 and the keys of dictionaries are shown unless their field has another mark.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from functools import cache

@@ -4,8 +4,6 @@ Celery does not validate messages, so a header of the wrong type can stop the wo
 message that passes these checks can safely be turned into a request, logged, sent through a pipe and replied to.
 """
 
-from __future__ import annotations
-
 import bz2
 import lzma
 import math

@@ -1,7 +1,5 @@
 """How many slots a workload needs."""
 
-from __future__ import annotations
-
 import heapq
 import math
 from bisect import bisect_left

@@ -5,8 +5,6 @@ runs a task in the loop, it records how long that may take. While the broker is 
 which does not count as hung.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A rotating log file that multiple processes can share without losing or interleaving lines."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ and Sentry groups events by the template. A record therefore keeps its template,
 arguments.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -1,7 +1,5 @@
 """The name of the release that a process runs."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """The pool settings that a measured workload suggests."""
 
-from __future__ import annotations
-
 import json
 import math
 import textwrap

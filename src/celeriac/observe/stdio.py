@@ -1,7 +1,5 @@
 """The standard streams of a worker, which log what is printed and otherwise behave like real streams."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import logging

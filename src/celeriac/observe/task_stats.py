@@ -1,7 +1,5 @@
 """The statistics of each task, as `celeriac stats` and the console show them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Removes arguments and return values from the lines that Celery logs about each task."""
 
-from __future__ import annotations
-
 import logging
 import os
 

@@ -3,8 +3,6 @@
 Task events are sent by the worker's main process, so measurements reach it through shared memory.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct
@@ -213,7 +211,7 @@ def private_memory_bytes(pid: int) -> int:
         try:
             with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:  # noqa: PTH123 - a `Path` doubles the cost
                 _, resident, shared = map(int, file.read(256).split()[:3])
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
         size_bytes = (resident - shared) * mmap.PAGESIZE
     else:
@@ -242,7 +240,7 @@ def _read_proc_fields(path: str) -> tuple[int, int]:
                 _proc_files[key] = os.open(path, os.O_RDONLY)
             fields = os.pread(_proc_files[key], 128, 0).split(b" ", 3)
         return int(fields[1]), int(fields[2])
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         # A task may have closed the file. Its descriptor must not be closed again, because it may have been reused.
         _proc_files.pop(key, None)
         return 0, 0

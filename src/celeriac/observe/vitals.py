@@ -4,8 +4,6 @@ The worker updates this with each heartbeat. Other processes read it from the he
 control.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -4,8 +4,6 @@ A process can write here even when it cannot open a file or a connection. Each e
 lock, so an entry that is read during a write is skipped.
 """
 
-from __future__ import annotations
-
 import logging
 import mmap
 import struct

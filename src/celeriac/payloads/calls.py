@@ -5,8 +5,6 @@ the task loads the real one. Deferrals, dead letters and replays keep the refere
 retry, gets its own object.
 """
 
-from __future__ import annotations
-
 from collections import UserList
 from collections.abc import Mapping
 from typing import Any

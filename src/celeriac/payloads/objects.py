@@ -1,7 +1,5 @@
 """The protocol of an object store, and its implementation in a shared directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

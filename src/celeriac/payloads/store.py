@@ -4,8 +4,6 @@ Each value is an immutable object with one owner. A small *note* beside it names
 and deleted last, so the sweeper finds every value, even if its writer has crashed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import socket

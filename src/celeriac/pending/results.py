@@ -1,7 +1,5 @@
 """Query results that are combined from all stores of pending tasks. Each lists the stores that were unavailable."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Brokers have no index of task ids, so a search reads message after message, one 
 action reads to the end. A view that is refreshed automatically sets a limit with `limit_searches`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The `PendingStore` protocol and the records that it exchanges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 

@@ -1,7 +1,5 @@
 """An estimate of the connections that a plan opens to a PostgreSQL broker's server."""
 
-from __future__ import annotations
-
 from celeriac.plan.brokers import default_results_url, is_postgres_url
 from celeriac.plan.executors import executor_named
 from celeriac.plan.model import Plan

@@ -4,8 +4,6 @@ Many components open a connection knowing only a plan or one of its URLs. An app
 and the command line registers a function that loads the app, so that all of them connect as the app does.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path

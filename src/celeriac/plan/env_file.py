@@ -1,7 +1,5 @@
 """The `.env` file beside a plan. Commands check it before gevent's patching, so it must not import the app."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Detection of the optional packages that a plan requires, and of those that are missing."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import re

@@ -1,7 +1,5 @@
 """A TOML scanner that finds the line number of each key, which tomllib does not provide."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Iterator
@@ -177,5 +175,5 @@ def _unquote_key(token: str) -> str:
         return token[1:-1]
     try:
         return str(tomllib.loads(f"key = {token}")["key"])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return token

@@ -1,7 +1,5 @@
 """Formatting of locations in a plan for error messages, as lines of a file or as Python expressions."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -194,7 +192,7 @@ def format_path_for_display(source: Path) -> str:
     """Format a path for display, relative to the working directory if it is inside it."""
     try:
         return str(source.relative_to(Path.cwd()))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return str(source)
 
 

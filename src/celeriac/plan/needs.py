@@ -1,7 +1,5 @@
 """Extraction of hosts and ports from the server URLs in a plan."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from urllib.parse import urlsplit

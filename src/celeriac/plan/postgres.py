@@ -1,7 +1,5 @@
 """PostgreSQL URLs: `postgresql://user:password@host/database?schema=name`, or `django://ALIAS?schema=name`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field, replace
 from typing import Any

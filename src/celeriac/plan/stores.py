@@ -3,8 +3,6 @@
 To add a store, add it to `STORES`, and give it a probe in `celeriac.control.storage.probing`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Fixes for mistakes in a plan: misplaced keys, Celery option names, unquoted task names and pasted typography."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Expansion of `${VAR}` and `${VAR:-default}` in plan values."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

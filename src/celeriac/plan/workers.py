@@ -12,8 +12,6 @@ A profile is a set of defaults for one kind of task. Settings in the plan overri
 With the asyncio executor, the defaults are 100 slots and a prefetch of 1, regardless of the profile.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator, Mapping

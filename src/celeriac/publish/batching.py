@@ -1,7 +1,5 @@
 """Publishing of encoded messages in batches."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any

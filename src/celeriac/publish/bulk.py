@@ -1,7 +1,5 @@
 """Bulk sending of tasks, with as few round trips as the broker allows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta

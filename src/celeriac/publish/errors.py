@@ -1,7 +1,5 @@
 """Publishing errors. All are subclasses of kombu's `OperationalError`, which stock Celery raises."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kombu.exceptions import OperationalError

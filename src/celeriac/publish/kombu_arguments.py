@@ -1,7 +1,5 @@
 """Interprets the arguments of `Producer.publish` as kombu does, so that the broker gets the same message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kombu.entity import Exchange, maybe_delivery_mode

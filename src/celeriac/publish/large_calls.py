@@ -1,7 +1,5 @@
 """The first part of encoding if the plan has `[payloads]`: a large body is stored, and a stub takes its place."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kombu.serialization import dumps, registry

@@ -5,8 +5,6 @@ copies would have two such ids. For example, a task whose worker dies after send
 that step again, and both copies must find the same checkpoints.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 A later step, a link and an item of a map travel inside the message of another task, whose worker must not unpickle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any

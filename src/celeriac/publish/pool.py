@@ -1,7 +1,5 @@
 """The app's producer pool. Each producer keeps its connection and channel, and serves one thread at a time."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Sends the tasks that a stopping worker of 0.7 has left in a spool that the plan does not declare."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from celeriac.events import emit

@@ -1,7 +1,5 @@
 """The state of one send: the rest of its deadline, its retries, and whether a server may already have its messages."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ A record contains the messages of one send. It is synced to disk before the send
 has accepted it. After a crash in between, it is resent with the same idempotency keys.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Checks on outgoing tasks: their validity and size, and the encryption and signing that the plan specifies."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from kombu.exceptions import DecodeError, EncodeError
@@ -181,7 +179,7 @@ def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]
     try:
         payload = loads(serialized, content_type, content_encoding, accept={content_type})
         validate_task(json.loads(json.dumps(headers)), payload, serialized)
-    except (MalformedTask, DecodeError, TypeError, ValueError, RecursionError):
+    except MalformedTask, DecodeError, TypeError, ValueError, RecursionError:
         return False
     return True
 

@@ -4,8 +4,6 @@ Each event is added to three rows: that of its task, that of its worker, and tha
 numerous, so they are kept for only five minutes. Like the statistics, the table has no Alembic revision.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping

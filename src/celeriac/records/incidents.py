@@ -1,7 +1,5 @@
 """The incidents that the notifier has seen. Like the mutes, the table has no Alembic revision."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The digest of a task's key, and the filter that finds it."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import NamedTuple
 

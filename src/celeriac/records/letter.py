@@ -3,8 +3,6 @@
 Dead letters are grouped into faults. A fault is one exception class from one line of the same task.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import PureWindowsPath
 from typing import Any, Literal, get_args

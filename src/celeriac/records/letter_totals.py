@@ -5,8 +5,6 @@ the letters themselves.
 """
 
 # ruff: noqa: S608 - the statements are built from constants
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sqlalchemy import BigInteger, Column, Connection, MetaData, String, Table, TextClause, text

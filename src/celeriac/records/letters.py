@@ -1,7 +1,5 @@
 """The SQL store for dead letters. Inserts are idempotent, and each update requires the expected state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta

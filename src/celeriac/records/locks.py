@@ -1,7 +1,5 @@
 """PostgreSQL advisory locks that serialize writes to the records."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from sqlalchemy import Connection, text

@@ -1,7 +1,5 @@
 """Muted incidents. Like the statistics, the table has no Alembic revision."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import msgspec

@@ -4,8 +4,6 @@ The keys are not in the runs, because a recorder of an earlier release drops the
 database deletes a digest with its run, whichever release prunes that.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from contextlib import suppress

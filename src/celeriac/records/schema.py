@@ -1,7 +1,5 @@
 """The tables of the records, as of the latest migration."""
 
-from __future__ import annotations
-
 from sqlalchemy import Boolean, Column, Float, Index, Integer, LargeBinary, MetaData, String, Table, Text
 
 #: The latest migration in `migrations/versions`.

@@ -4,8 +4,6 @@ The tables have no Alembic revision, because earlier releases reject a revision 
 creates them on its first write, and readers treat a missing table as empty.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Mergeable statistics of task attempts."""
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

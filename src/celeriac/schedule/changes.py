@@ -4,8 +4,6 @@ Relays can apply staged changes twice or out of order. Where the plan has an out
 therefore numbered, and a change is ignored if a later one has been applied within the plan's `keep_keys`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from hashlib import sha256

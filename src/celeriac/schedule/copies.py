@@ -1,7 +1,5 @@
 """What a row of django-celery-beat can hold of an entry in `beat_schedule`, and what must still come from the code."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -32,7 +30,7 @@ def has_storable_call(entry: Mapping[str, Any]) -> bool:
     options = entry.get("options") or {}
     try:
         dumps([entry.get("args"), entry.get("kwargs"), *map(options.get, _ROW_OPTIONS)])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     return True
 

@@ -3,8 +3,6 @@
 Each step is done for a batch of schedules, and is recorded in the ledger before the next step begins.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from datetime import UTC, datetime

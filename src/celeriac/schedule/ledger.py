@@ -4,8 +4,6 @@ Each schedule has one versioned document. The leader claims an occurrence in it 
 as sent afterwards. A new leader can therefore tell which occurrences may already have been sent.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Container, Sequence
 from datetime import timedelta

@@ -4,8 +4,6 @@ A move pauses the schedule in the old store, so that the old beat stops. A marke
 and keeps what it has replaced. A move can therefore be repeated after an interruption, or be made in reverse.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The occurrence for which the current task was sent."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from celeriac.internals.celery import current_task

@@ -4,8 +4,6 @@ Celery decides what is due from a schedule's last run. Here, the last run is in 
 change it. docs/how-to/existing-schedules.md lists the differences from Celery's schedulers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import dbm
 import pickle

@@ -1,7 +1,5 @@
 """Collects an app's schedules from all sources."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Which scheduler sends an app's schedules."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 CELERIAC_SCHEDULER = "celeriac.schedule.scheduler:Scheduler"

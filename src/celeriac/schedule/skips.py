@@ -4,8 +4,6 @@ A skip is listed in `ScheduleState.skips`, so that it can be undone, and can fol
 next occurrence, `settled` also moves past it, which is all that an earlier release's beat reads.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from celeriac.schedule.ledger import ScheduleState

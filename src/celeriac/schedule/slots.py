@@ -3,8 +3,6 @@
 Occurrences are computed only from the schedule and its ledger entry, so all beats agree on them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

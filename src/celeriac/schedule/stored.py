@@ -5,8 +5,6 @@ lists the names in 256 shards, each with the revision of its last edit, and one 
 shard. Beat polls only that document. Writers take a lock, and change the entry and the index in one atomic request.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

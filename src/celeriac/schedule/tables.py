@@ -3,8 +3,6 @@
 Rows are read in batches as plain values, because model instances would use most of a beat's time and memory.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -219,7 +217,7 @@ class MaintainedBeatTables(DjangoBeatTables):
         try:
             with self._db.transaction.atomic(self._db.router.db_for_write(self._models.PeriodicTask)):
                 self._write_row(name, entry)
-        except (self._db.OperationalError, self._db.InterfaceError, self._db.ProgrammingError):
+        except self._db.OperationalError, self._db.InterfaceError, self._db.ProgrammingError:
             raise
         except Exception as error:
             # The database may refuse a long name, for example. Without a row, the entry runs from the code.

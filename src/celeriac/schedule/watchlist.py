@@ -4,8 +4,6 @@ Beat examines every stored schedule anyway. It publishes their names in one smal
 console and the metrics do not have to read all schedules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from heapq import nlargest
 

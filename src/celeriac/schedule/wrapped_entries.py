@@ -3,8 +3,6 @@
 Sentry's cron monitors and Datadog's beat spans hook into that method, which Celeriac's scheduler has no other use for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import replace

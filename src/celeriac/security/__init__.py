@@ -7,8 +7,6 @@ publish, run, dead-letter and replay tasks all depend on this one. In the code, 
 docs/reference/security.md.
 """
 
-from __future__ import annotations
-
 from celeriac.security.encryption import new_key, new_signing_pair
 from celeriac.security.guard import (
     MessageGuard,

@@ -6,8 +6,6 @@ not repeat, however many messages are encrypted. The design follows XAES-256-GCM
 derives the key with HMAC-SHA256.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import os

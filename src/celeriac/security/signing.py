@@ -1,7 +1,5 @@
 """Ed25519 signatures that identify a message's sender, and the tasks that each sender is allowed to send."""
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping

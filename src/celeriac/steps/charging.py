@@ -1,7 +1,5 @@
 """`charge_cost`, which lets a task wait for its rates before each of its calls to a service."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from celeriac.flow.throttling.charges import LIMITED_RUN, OWN_CALL, LimitedRun

@@ -1,7 +1,5 @@
 """`patched`, with which a task tells the calls that had passed a change in its code from those that had not."""
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

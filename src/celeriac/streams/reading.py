@@ -4,8 +4,6 @@ The result decides how a task has ended, because a run that is killed writes no 
 still fail to store its result. A reader therefore asks for the result whenever the stream is quiet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Autoscaling of the number of workers under `celeriac up`, for pools whose replicas are a range."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Child processes of the supervisor. Each runs in its own session, so that it can be killed with its descendants."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

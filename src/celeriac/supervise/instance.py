@@ -1,7 +1,5 @@
 """The lock that allows only one `celeriac up` per project, and the file with its state."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from types import TracebackType

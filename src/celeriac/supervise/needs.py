@@ -1,7 +1,5 @@
 """Waiting at startup for the services that the plan lists in `needs`."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The combined output of `celeriac up`, in which each line is prefixed with the name of its process."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -51,7 +49,7 @@ class PrefixedOutput:
                 "".join(f"{prefix} {sanitize_line(_ESCAPES.sub('', line))}\n" for line in lines)
             )
             self._stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._closed = True
 
     def write_supervisor_message(self, line: str) -> None:

@@ -4,8 +4,6 @@ The child writes "ready" to the socket once it has started. If the supervisor di
 the other end. The child then sends itself SIGTERM, and kills its process group after the grace period.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

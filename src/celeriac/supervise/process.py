@@ -1,7 +1,5 @@
 """A process that the supervisor keeps running, restarting it with backoff whenever it exits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """The file watcher for `celeriac up --reload`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Literal

@@ -4,8 +4,6 @@ The command writes a request, and deletes it when it exits. The supervisor polls
 the same id. It stops before the next worker if the request has been deleted.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -126,5 +124,5 @@ class RestartRequestAndStatusFiles:
     def _read_json_file(self, name: str, kind: type[T]) -> T | None:
         try:
             return msgspec.json.decode((self.folder / name).read_bytes(), type=kind)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return None

@@ -1,7 +1,5 @@
 """The supervisor, which runs, scales, reloads, restarts and stops the processes of `celeriac up`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """Backoff between attempts, for example to reach a server, to restart a process or to find a message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

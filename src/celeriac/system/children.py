@@ -1,7 +1,5 @@
 """Child processes that run in their own session, so that each can be killed together with its descendants."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

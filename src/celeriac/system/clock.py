@@ -1,7 +1,5 @@
 """Clocks for timestamps and for durations, and the identifier of the current boot."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Adjusts the garbage collector and the memory allocator of Celeriac's own processes."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

@@ -1,7 +1,5 @@
 """Bounds on elapsed time: one budget for all steps of an operation, and a timeout for a call that may block."""
 
-from __future__ import annotations
-
 import math
 import queue
 import threading

@@ -4,8 +4,6 @@
 which the next worker with its name replaces. That worker first adds the death, if `celeriac up` has not.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

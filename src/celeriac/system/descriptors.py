@@ -1,7 +1,5 @@
 """Spare file descriptors, with which a pool process can finish a task that has leaked all the others."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 
@@ -51,7 +49,7 @@ def _is_near_limit(margin: int) -> bool:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     try:
         os.get_inheritable(limit - margin)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return 0 <= limit < margin
     return True
 

@@ -1,7 +1,5 @@
 """Imports the exception classes that a policy names."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from kombu.utils.imports import symbol_by_name

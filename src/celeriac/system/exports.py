@@ -1,7 +1,5 @@
 """Lazy exports, with which importing one module of a package does not import the others."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """Reads the stacks of other threads safely."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import sys

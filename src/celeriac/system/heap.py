@@ -1,7 +1,5 @@
 """Finds the instances of a class, wherever the application keeps them."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 `celeriac.app.services.retention` lists the chores of a worker, and docs/reference/retention.md lists what they delete.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator

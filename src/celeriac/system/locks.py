@@ -4,8 +4,6 @@ A lock from `lock_file` belongs to the open file, so children that inherit the d
 `lock_file_for_this_process` is not inherited, but closing any descriptor of the file releases it.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator
@@ -42,7 +40,7 @@ def lock_file_for_this_process(descriptor: int, *, shared: bool = False, length:
     """
     try:
         fcntl.lockf(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, length)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return False
     return True
 

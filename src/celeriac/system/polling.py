@@ -1,7 +1,5 @@
 """Waiting on file descriptors, including high-numbered ones and under gevent or eventlet."""
 
-from __future__ import annotations
-
 import math
 import select
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Whether this is a POSIX system. Windows can send tasks to a server and run inline tests, but no workers."""
 
-from __future__ import annotations
-
 from celeriac.errors import AppError
 
 try:

@@ -5,8 +5,6 @@ its pipe, or block it by locking its database. If a directory is deliberately sh
 everything created in it inherits the group's permissions.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

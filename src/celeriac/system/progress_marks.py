@@ -3,8 +3,6 @@
 The table has a fixed size and no lock. If two tasks share an entry, the earlier one appears to have made no report.
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 import time

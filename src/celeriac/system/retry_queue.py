@@ -1,7 +1,5 @@
 """Calls that a task must not wait for, such as releasing a permit or publishing a dead letter during an outage."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Which task functions a worker is running, in its main process and in its pool processes."""
 
-from __future__ import annotations
-
 import mmap
 import socket
 import struct

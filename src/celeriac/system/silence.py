@@ -4,8 +4,6 @@ A process makes a dozen calls while it exits. If each waited for its full timeou
 more than a minute. A worker keeps the usual timeouts until its last task has ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from celeriac.system.deadlines import time_left_s

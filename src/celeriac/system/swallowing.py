@@ -1,7 +1,5 @@
 """Tells whether suspended code would catch a `CancelledError` and go on. Only its source shows that."""
 
-from __future__ import annotations
-
 import ast
 import linecache
 from functools import lru_cache

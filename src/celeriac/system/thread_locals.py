@@ -1,7 +1,5 @@
 """Lends the values that one thread has in `threading.local` objects to another."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import weakref

@@ -1,7 +1,5 @@
 """Which thread the caller is in, and the threads in which coroutines call blocking functions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

@@ -3,8 +3,6 @@
 It uses `os.writev` and `os.readv`, because eventlet replaces `os.write` and `os.read` with functions that wait.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """Locks that the threads and processes of one worker share."""
 
-from __future__ import annotations
-
 import mmap
 import threading
 
@@ -37,7 +35,7 @@ class WorkerLock:
         try:
             if self._file is not None:
                 fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             self._thread_lock.release()
             return False
         self.flag[0] = 1

@@ -4,8 +4,6 @@ A result cannot explain this in `__await__`, because libraries such as GraphQL s
 an awaitable.
 """
 
-from __future__ import annotations
-
 import dis
 from functools import lru_cache
 from inspect import CO_COROUTINE, currentframe

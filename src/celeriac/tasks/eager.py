@@ -1,7 +1,5 @@
 """Retries in eager mode. With `task_eager_propagates`, Celery raises `Retry` to the caller like an error."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The run of an errback on a broker that cannot be searched. See `celeriac.flow.interventions.errback_starts`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 

@@ -9,8 +9,6 @@ Celery's function calls run one after another. To keep that order, each errback 
 the end of the previous one. The wait is limited, because that one may be paused or retried for days.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

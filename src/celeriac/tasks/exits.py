@@ -1,7 +1,5 @@
 """Turns a task's own `sys.exit()` into its failure, so that the exit does not count as a crash."""
 
-from __future__ import annotations
-
 from celery.exceptions import WorkerLostError, WorkerShutdown, WorkerTerminate
 
 from celeriac.flow.exceptions import exit_error

@@ -5,8 +5,6 @@ Celery turns a group into a chord if a step follows it, but overlooks a group th
 the end of a replacement, so the replaced task would get no result, or that of one member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ Looking up a former name in `app.tasks` returns the renamed task, so signatures,
 rename. Iterating over `app.tasks` and the `in` operator see only current names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from typing import Any

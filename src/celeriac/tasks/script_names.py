@@ -1,7 +1,5 @@
 """A warning for a task that is defined in `__main__`, which Celery names after the app instead of its module."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache
 from pathlib import Path

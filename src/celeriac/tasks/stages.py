@@ -1,7 +1,5 @@
 """A path is a list of stages, of which each task gets only those that its policy needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Generic, TypeVar
 

@@ -1,7 +1,5 @@
 """Keeps the tasks that may have killed a worker apart from each other. See `celeriac.worker.run_ids`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The base class of tasks."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, cast
 
 import celery

@@ -1,7 +1,5 @@
 """Reports the parts of a policy that cannot apply to one way of calling a task."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import cache
 

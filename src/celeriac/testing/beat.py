@@ -1,7 +1,5 @@
 """Beat for a test: the real scheduler, which ticks only when it is asked to."""
 
-from __future__ import annotations
-
 import math
 import time
 from importlib import import_module
@@ -41,7 +39,7 @@ class SimulatedBeat:
             return False
         try:
             import_module("django_celery_beat.models").PeriodicTask.objects.exists()
-        except (AssertionError, RuntimeError):  # `SimpleTestCase` and pytest-django refuse the query.
+        except AssertionError, RuntimeError:  # `SimpleTestCase` and pytest-django refuse the query.
             return False
         return True
 

@@ -1,7 +1,5 @@
 """Records the tasks that any process of a test sends, runs or retries."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Gives a task the Django databases of its test, although it runs in another thread or process."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Makes Django's admin and the console show the stores of the current test."""
 
-from __future__ import annotations
-
 import sys
 
 #: For each module, the cached function whose result keeps a store open for the life of the process.

@@ -1,7 +1,5 @@
 """Makes a test's SQLite files cheap. Creating and closing them would otherwise sync the disk a dozen times."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

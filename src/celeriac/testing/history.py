@@ -1,7 +1,5 @@
 """The task history of a test that has no recorder process."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from typing import Any
 

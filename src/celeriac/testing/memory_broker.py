@@ -1,7 +1,5 @@
 """The broker of inline tests on Windows, where the SQLite broker does not run."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from queue import Empty

@@ -1,7 +1,5 @@
 """The result backend of a test without a worker, in which waiting for a result must not hang."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Checks that a resumable task ends the same way whether or not it is interrupted."""
 
-from __future__ import annotations
-
 import reprlib
 import warnings
 from collections import Counter

@@ -1,7 +1,5 @@
 """Says what a test's unfinished tasks are waiting for."""
 
-from __future__ import annotations
-
 import time
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The interface for inspecting a broker without consuming from it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, Protocol, get_args
 

@@ -1,7 +1,5 @@
 """The base class for channels that consume under a lease."""
 
-from __future__ import annotations
-
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence

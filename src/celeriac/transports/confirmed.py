@@ -1,7 +1,5 @@
 """Publishing to RabbitMQ with a confirmation for every message."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

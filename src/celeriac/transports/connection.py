@@ -1,7 +1,5 @@
 """Broker connections that fail over between addresses and keep Celeriac's transport."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """Retries and chain steps that share a PostgreSQL commit with the results of their tasks. See `follow_ups`."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A channel that has a `Demand` fetches exactly that. For any other, the batch siz
 messages that wait over 100 ms behind a slow task are requeued. `Linger` decides whether a fetch waits for more.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """What a channel offers to a worker that hands its messages to slots, as the `processes` executor does."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol

@@ -8,8 +8,6 @@ resource alarm, a shared confirmation would hold back the acknowledgements that 
 Every other message, including one that a task's own code sends, is durable before the send returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

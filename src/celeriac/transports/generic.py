@@ -1,7 +1,5 @@
 """The driver for any kombu transport, and the base for brokers that can count messages but not search them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ Celery's headers are absolute times. A sender therefore adds how far its clock i
 compares that with its own distance. The broker's clock is only a common reference, and may itself be wrong.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Hashable
@@ -143,7 +141,7 @@ def with_corrected_expiry(headers: dict[str, Any], own_offset: OffsetSource) -> 
         return headers
     try:
         return {**headers, "expires": datetime.fromtimestamp(expires_at + skew_s, UTC).isoformat()}
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return headers
 
 
@@ -160,6 +158,6 @@ def _read_stamp_of_eta(message: TaskMessage) -> _Stamp | None:
 def _read_stamp(message: TaskMessage) -> _Stamp | None:
     try:
         stamp = _Stamp(*map(float, (message.clock or "").split()))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return stamp if all(map(math.isfinite, stamp)) else None

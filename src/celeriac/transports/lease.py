@@ -1,7 +1,5 @@
 """A process's lease on the messages that it has fetched. A thread renews it, so tasks can run for any time."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

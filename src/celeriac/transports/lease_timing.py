@@ -1,7 +1,5 @@
 """Every interval and deadline that follows from the length of a lease, for all brokers."""
 
-from __future__ import annotations
-
 #: How long a consumer may be silent before its messages are redelivered, unless the option `lease` is set.
 DEFAULT_LEASE_S = 10.0
 #: The longest interval of the lease thread while work could be waiting for it.

@@ -1,7 +1,5 @@
 """Translation of a broker URL into kombu's connection arguments, without importing a client library."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from celeriac.plan.brokers import cluster_node_urls, find_broker_scheme

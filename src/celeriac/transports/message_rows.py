@@ -1,7 +1,5 @@
 """Conversion between kombu payloads and rows. The envelope is the payload without its body."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The order in which a consumer takes messages from several queues."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count

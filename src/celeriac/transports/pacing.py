@@ -8,8 +8,6 @@ until 4 ms after its last batch, for as long as that yields larger batches. All 
 the same moments, because one that does not linger takes every message.
 """
 
-from __future__ import annotations
-
 #: The most messages that are read ahead for one slot.
 BATCH_MAX = 256
 _WORK_S = 0.050

@@ -1,7 +1,5 @@
 """Decoding of kombu payloads, and their conversion into dead letters."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lets an app take part in a purge that Celery asks of a channel, as `celery purge` and `app.control.purge()` do."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any, Protocol
 from weakref import WeakSet

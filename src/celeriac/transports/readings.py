@@ -1,7 +1,5 @@
 """What drivers report about their servers. `Driver.readings` names the functions that return these."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Access to any broker through its registered driver."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Publishing helpers for drivers: outgoing messages, batches and waiting for a full queue."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence

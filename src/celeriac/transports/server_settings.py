@@ -1,7 +1,5 @@
 """The interface of a transport whose server has settings that can repeat or discard tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 

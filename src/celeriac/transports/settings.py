@@ -1,7 +1,5 @@
 """The settings from which broker connections are built."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -109,7 +107,7 @@ class BrokerSettings:
             return Connection(
                 self.url_with_absolute_path, connect_timeout=timeout_s, transport_options=options, **arguments
             )
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             # The parser's own message can contain part of the password.
             raise BrokerError(
                 "BROKER-640",

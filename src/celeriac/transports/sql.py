@@ -1,7 +1,5 @@
 """Base classes for the SQLite and PostgreSQL brokers, which store each message as a row of a table."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

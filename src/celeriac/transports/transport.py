@@ -1,7 +1,5 @@
 """Base classes for transports that deliver messages from kombu's event loop and consume under a lease."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -6,8 +6,6 @@ they pass to new workers, and in the coordination store. The plain id would not 
 chain's last step leaves the earlier steps running.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from typing import Any

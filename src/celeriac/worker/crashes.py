@@ -1,7 +1,5 @@
 """What pools and brokers report about a delivery that has left no outcome."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

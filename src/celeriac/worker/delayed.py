@@ -1,7 +1,5 @@
 """Changes the messages of tasks that are scheduled at a broker which can access single messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """A warning when the code that a worker has imported is edited, because the worker keeps running the old code."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

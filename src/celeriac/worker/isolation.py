@@ -1,7 +1,5 @@
 """Runs a task alone in its worker, so that the worker's death can be blamed on it. See `celeriac.worker.run_ids`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import RLock
 from typing import Any

@@ -1,7 +1,5 @@
 """What a worker's main process does with a call that is stored by reference."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from celery.app.task import Context

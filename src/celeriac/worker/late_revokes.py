@@ -3,8 +3,6 @@
 The command has the stored time of each revocation. A call that was sent after a revocation has that time too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any

@@ -1,7 +1,5 @@
 """Postpones the calls of a task that this worker does not know, while a deploy may bring a worker that does."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The prefetch count of a worker that may hold only one task for each slot."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -12,8 +12,6 @@ A task is poison once it has `letters.after` crashes, if its worker has seen one
 Workers also die for other reasons, and once could be chance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum, StrEnum
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reads and writes the run ids of `celeriac.worker.run_ids` at the broker."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Brings forward the tasks that a rate or a breaker has deferred at the broker."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -8,8 +8,6 @@ In the rendered image, Python chooses as it starts. In other images, importing C
 `python -m celeriac_probe.own_servers COMMAND` chooses for any program.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

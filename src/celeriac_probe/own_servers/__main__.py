@@ -1,7 +1,5 @@
 """Runs a command with the operator's own servers in its environment."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """The project's app, with one task for each cell."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from importlib import import_module
@@ -53,7 +51,7 @@ def make(call: Call) -> None:
         raise
     except CeleriacError as error:
         note(call.cell.name, "refused", error=f"{type(error).__name__} {error.code}")
-    except (ValueError, ConnectionError):
+    except ValueError, ConnectionError:
         # The task itself raises these if it runs inline.
         if call.cell.way.place not in ("task", "thread"):
             raise

@@ -1,7 +1,5 @@
 """A cell of the table, which has a task of its own, and one call of that task."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 from pathlib import Path

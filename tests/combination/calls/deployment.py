@@ -1,7 +1,5 @@
 """Runs the project of the table: a worker, beat and the driver."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The log that all processes of the project append to. Its order is the order of events."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """The rows: every way to call a task."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Repeats the named scenarios, or searches new ones for --minutes. The exit code is 1 if any has a violation."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

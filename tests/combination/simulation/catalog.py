@@ -1,7 +1,5 @@
 """The names of scenarios: seeds, saved files, and small fixed scenarios with a fault at any hand-off."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -4,8 +4,6 @@ A hand-off is a committed transaction or a Lua script. Both are intercepted in t
 operation in Celeriac is covered without a change here.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

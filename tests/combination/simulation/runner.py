@@ -1,7 +1,5 @@
 """The process whose threads and clocks are simulated. It runs each request on its input in a fork of itself."""
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import json

@@ -5,8 +5,6 @@ ahead when all of them are waiting. Celeriac's background loops therefore run un
 expires in a few milliseconds.
 """
 
-from __future__ import annotations
-
 import _threading_local
 import heapq
 import itertools

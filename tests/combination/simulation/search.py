@@ -1,7 +1,5 @@
 """Runs new seeds until a time budget is spent, and saves the failures."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

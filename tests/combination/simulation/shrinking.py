@@ -1,7 +1,5 @@
 """Reduces a failing scenario to the steps and features that its failure needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any

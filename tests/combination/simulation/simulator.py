@@ -1,7 +1,5 @@
 """Runs scenarios in another interpreter, because the simulation replaces its threads and clocks."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

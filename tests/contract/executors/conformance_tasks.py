@@ -1,7 +1,5 @@
 """The tasks of the executor suite; each run of it copies them beside a plan, and starts a worker on them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

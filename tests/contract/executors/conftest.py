@@ -1,7 +1,5 @@
 """One real worker for each executor and each of Celeriac's transports, shared by all tests in this directory."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Chains, groups and chords on every executor and transport."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

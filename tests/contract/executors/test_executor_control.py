@@ -1,7 +1,5 @@
 """Remote control, revocation, events, signals and hooks on every executor and transport."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Results, retries, rejections, time limits and dead letters on every executor and transport."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

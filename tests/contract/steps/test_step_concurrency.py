@@ -1,7 +1,5 @@
 """Steps that run side by side, in coroutines or threads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter

@@ -1,7 +1,5 @@
 """A step's failure is stored or tried again, depending on what the task has done about it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A task stops at a checkpoint when it is drained, paused, cancelled or too old."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from types import SimpleNamespace
 

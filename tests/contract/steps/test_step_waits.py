@@ -1,7 +1,5 @@
 """Tasks that wait for an event or sleep."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Redis results unsubscribe once they are no longer referenced."""
 
-from __future__ import annotations
-
 import gc
 import pickle
 from typing import Any

@@ -1,7 +1,5 @@
 """Chords under random kill -9 of pool processes and whole workers: each ends, and its body is stored once."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter
@@ -115,5 +113,5 @@ def _parent(process: psutil.Process) -> int | None:
 def _words(process: psutil.Process) -> list[str]:
     try:
         return process.cmdline()
-    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+    except psutil.NoSuchProcess, psutil.ZombieProcess:
         return ["recorder"]  # gone: not one to kill

@@ -1,7 +1,5 @@
 """The PostgreSQL result backend with real workers, and during server failures."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A task's time limits end when its function returns, however long its result then waits for the store."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

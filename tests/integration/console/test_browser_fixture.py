@@ -1,7 +1,5 @@
 """The browser fixture must fail a test for errors that appear only in the developer console."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

@@ -1,7 +1,5 @@
 """The console's main actions on each broker, with a real worker. Every form is submitted twice, and acts once."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Callable, Iterator

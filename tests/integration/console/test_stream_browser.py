@@ -1,7 +1,5 @@
 """A browser follows a stream in the console, through FastAPI and through Django, while its worker is killed."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

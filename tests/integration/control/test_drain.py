@@ -1,7 +1,5 @@
 """`celeriac drain` lets running tasks finish and then stops the worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

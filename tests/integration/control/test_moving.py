@@ -1,7 +1,5 @@
 """`celeriac move` between real brokers, including a move that is killed and repeated."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """`celeriac reschedule` on the brokers that support it, and its error on the others."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

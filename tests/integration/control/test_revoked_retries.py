@@ -1,7 +1,5 @@
 """A revocation holds for the messages that a task sends afterwards, also on workers that were never told."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from typing import Any

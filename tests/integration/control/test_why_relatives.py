@@ -1,7 +1,5 @@
 """`celeriac why` for the ids of dead letters, groups, chords and later steps of chains."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery, chain, chord, group, signals
 

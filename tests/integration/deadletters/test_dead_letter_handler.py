@@ -1,7 +1,5 @@
 """The dead-letter handler and hooks are called once for each dead letter."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Chords whose parts were lost, with a real worker and a real recorder."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The manifests and charts on a real Kubernetes API server. `make cluster` runs these tests."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """KEDA and Prometheus operator objects, validated against their own types and our schemas."""
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Every dashboard and rule query returns data from a real Prometheus that scrapes a real system."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

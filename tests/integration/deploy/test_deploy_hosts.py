@@ -1,7 +1,5 @@
 """Compose, systemd and supervisor files, validated by the real tools and run as written."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The Dockerfile passes hadolint for each kind of project, and contains no secrets."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Kubernetes manifests, checked with the API schemas, Kustomize and the restricted security standard."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ What renders is run. What Compose and kubectl can say without a server is asked 
 options exist, and that the services, units and objects which are named are among what was rendered.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import shlex

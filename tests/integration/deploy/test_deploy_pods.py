@@ -1,7 +1,5 @@
 """The rendered pods through their whole life, with the rendered user, volumes, variables, probes and scaling URL."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Prometheus rules, checked with promtool: every alert fires when it should, and only then."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

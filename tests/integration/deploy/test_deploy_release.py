@@ -1,7 +1,5 @@
 """`celeriac release`, and the readiness of a worker that lacks the plan's tasks."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from datetime import timedelta

@@ -4,8 +4,6 @@ The command lines, probes, signals and times are read out of what was rendered; 
 a cluster would do with them, on this host.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import signal

@@ -1,7 +1,5 @@
 """Quotes, braces and dollar signs in a plan survive unchanged in every rendered file."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

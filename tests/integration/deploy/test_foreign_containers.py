@@ -1,7 +1,5 @@
 """Workers and commands in a container that Celeriac has not rendered."""
 
-from __future__ import annotations
-
 import sys
 
 import psutil

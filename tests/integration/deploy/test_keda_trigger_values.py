@@ -1,7 +1,5 @@
 """Each rendered KEDA trigger, evaluated against a real server as KEDA would evaluate it."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from pathlib import Path

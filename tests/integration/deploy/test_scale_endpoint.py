@@ -1,7 +1,5 @@
 """The `/scale/POOL` endpoint of a real metrics process, on each broker."""
 
-from __future__ import annotations
-
 import json
 import signal
 import urllib.error

@@ -1,7 +1,5 @@
 """The default executor against stock Celery's prefork. An application may only notice what the manual lists."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

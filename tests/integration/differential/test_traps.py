@@ -1,7 +1,5 @@
 """The traps that docs/why.md lists, on stock Celery and on Celeriac."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`celeriac doctor` on running systems, both healthy and with real faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

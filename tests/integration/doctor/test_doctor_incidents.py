@@ -1,7 +1,5 @@
 """The doctor names the cause and the fix of incidents in a running system, and `stats` sizes its pools."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

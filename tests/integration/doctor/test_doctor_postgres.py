@@ -1,7 +1,5 @@
 """The doctor's rules for a PostgreSQL broker."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
 from uuid import uuid4
 

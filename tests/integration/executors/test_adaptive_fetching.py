@@ -1,7 +1,5 @@
 """A worker fetches quick tasks in batches and slow tasks only a few at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker's slots follow the backlog, and removing a slot loses no task."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

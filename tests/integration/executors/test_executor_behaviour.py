@@ -1,7 +1,5 @@
 """Behaviour that must be the same on every executor, checked on real workers."""
 
-from __future__ import annotations
-
 import signal
 
 import psutil

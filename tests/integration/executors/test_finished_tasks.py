@@ -1,7 +1,5 @@
 """What counts as a task's run: its time limits end with its function, and a crash belongs to the claimed message."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

@@ -1,7 +1,5 @@
 """Workers on greenlets, gevent and eventlet: many tasks at once, heartbeat, metrics, letters, drain, and beat."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections.abc import Callable

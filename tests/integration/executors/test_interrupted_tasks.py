@@ -1,7 +1,5 @@
 """What a time limit or a termination does to a task's coroutine and to the commands that it has started."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing

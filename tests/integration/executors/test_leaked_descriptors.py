@@ -1,7 +1,5 @@
 """A task that uses up the file descriptors of its process does not stop the worker."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker stops a task whose message has gone to another worker, and keeps running it during a mere outage."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import time

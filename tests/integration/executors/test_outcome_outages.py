@@ -1,7 +1,5 @@
 """A task that ends while its stores are unavailable is delivered again, on every executor."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker keeps the permit of a busy task, and stops a task whose permit it cannot renew."""
 
-from __future__ import annotations
-
 import sys
 import time
 

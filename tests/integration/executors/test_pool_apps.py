@@ -1,7 +1,5 @@
 """A pool can have its own Celery app, and its workers register only that app's tasks."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 

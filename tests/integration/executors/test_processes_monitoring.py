@@ -1,7 +1,5 @@
 """The `processes` executor in Flower, `celeriac status`, metrics and autoscaling."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

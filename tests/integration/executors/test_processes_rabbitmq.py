@@ -1,7 +1,5 @@
 """The `processes` executor on RabbitMQ, where the parent consumes and acknowledges for the slots."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

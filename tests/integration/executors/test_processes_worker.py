@@ -1,7 +1,5 @@
 """Real workers with the `processes` executor: remote control, time limits, killed slots and shutdown."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The default executor on RabbitMQ: no task waits for a busy slot, and short tasks are read ahead."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The number of connections that a slot keeps open, with every feature in use, is the documented one."""
 
-from __future__ import annotations
-
 import json
 import sys
 

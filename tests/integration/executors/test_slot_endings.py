@@ -5,8 +5,6 @@ holds the results of earlier ones. The test then breaks a server and ends both p
 workers, so one test covers many combinations.
 """
 
-from __future__ import annotations
-
 import fcntl
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """`raise_if_cancelled` stops a task on every executor, and `on_failure` runs once however a task fails."""
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Terminating a task on `threads`, which cannot kill a thread."""
 
-from __future__ import annotations
-
 from celeriac import create_app, read_plan
 from support.waiting import eventually
 

@@ -1,7 +1,5 @@
 """Batches with real workers, on each kind of broker."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A circuit breaker that three real workers share, in front of a failing HTTP service."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A ledger keeps each account's order with two web processes, an outbox and the default executor, through deploys."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Concurrency limits that several real workers enforce together."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,7 +1,5 @@
 """Workers do not consume a paused queue, even after a restart, until it is resumed."""
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Real workers enforce a shared rate limit on each broker."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

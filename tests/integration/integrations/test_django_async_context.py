@@ -1,7 +1,5 @@
 """An `async def` task has the tenant and the transaction that a `def` task has."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Database connections of `async def` tasks and failure handlers: a server that drops them fails no later one."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

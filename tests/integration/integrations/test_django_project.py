@@ -1,7 +1,5 @@
 """A Django project with Celeriac in INSTALLED_APPS: its app, its tasks, its checks, its command."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that read results from Django's database."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """A Flask project with the extension: its app, the context of its tasks, its command line, a real worker."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

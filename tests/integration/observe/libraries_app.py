@@ -1,7 +1,5 @@
 """An adopted application with one task for each feature. `LIBRARY` chooses what else hooks into Celery."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The heartbeat files of real workers, and what the probe concludes from them."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from contextlib import closing

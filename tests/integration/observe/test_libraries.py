@@ -1,7 +1,5 @@
 """Every feature works beside the libraries that hook into Celery. `make libraries` installs the optional ones."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

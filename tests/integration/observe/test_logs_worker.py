@@ -1,7 +1,5 @@
 """Logs of a real worker: as the plan says, with the task in every record of it, and no credentials anywhere."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Metrics in a real Prometheus stay exact when workers are killed or recycled."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

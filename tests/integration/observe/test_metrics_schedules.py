@@ -1,7 +1,5 @@
 """The schedule metrics report the delay of a beat process that was frozen."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """Recording the runs of real workers, and listing them with `celeriac runs`."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Traces and error reports from real workers, as received by a collector and by Sentry."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """Observing stock workers, awaiting the results of an adopted app, and cancelling by id prefix."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Every command and process uses the broker that the app sets, whatever the plan says."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """An existing Celery project, adopted and run with `celery -A`."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 

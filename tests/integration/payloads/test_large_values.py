@@ -1,7 +1,5 @@
 """Large values with real workers, on every broker and executor."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """A finished hand-off releases its idempotency key, unless a frozen process could still repeat it."""
 
-from __future__ import annotations
-
 import signal
 import sqlite3
 import subprocess

@@ -1,7 +1,5 @@
 """A large message gets the time that it needs on a slow network."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Relays exclude each other from the rows of a PostgreSQL outbox without keeping a transaction open."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing

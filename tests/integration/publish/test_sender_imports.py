@@ -1,7 +1,5 @@
 """A process that only sends plain tasks does not pay for the imports of workers, operators and other stores."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

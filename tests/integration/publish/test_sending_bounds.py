@@ -1,7 +1,5 @@
 """A task whose retry or callback is too large becomes a dead letter, and is not redelivered."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Sending many tasks takes few round trips, and produces messages that stock workers can read."""
 
-from __future__ import annotations
-
 import gc
 import json
 from collections.abc import Iterator

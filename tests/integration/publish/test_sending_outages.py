@@ -1,7 +1,5 @@
 """During a broker outage, a send fails at its deadline or stores the task in the spool."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """Sending from many threads, from forked children and from coroutines."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

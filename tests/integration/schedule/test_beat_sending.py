@@ -1,7 +1,5 @@
 """A scheduled task reaches a stock Redis broker once, in a format that stock workers can read."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

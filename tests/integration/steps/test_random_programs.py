@@ -3,8 +3,6 @@
 A failure names its seed, and `applications.random_programs.generate` returns that program.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections import Counter
 from contextlib import closing

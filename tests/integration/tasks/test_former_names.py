@@ -1,7 +1,5 @@
 """Work that was sent under a task's former name runs the renamed task."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """A deferred message passes through each broker and executor with the arguments that were sent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

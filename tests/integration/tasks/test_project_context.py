@@ -1,7 +1,5 @@
 """Commands report tasks that would go to an unread broker, and keep application output out of JSON."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

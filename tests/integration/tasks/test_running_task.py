@@ -1,7 +1,5 @@
 """`celeriac why --live` shows the progress, log and stack of a running task."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Each malformed message becomes a dead letter, and the worker keeps running."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

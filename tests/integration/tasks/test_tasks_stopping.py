@@ -1,7 +1,5 @@
 """Running tasks during shutdown, and dead letters that cannot be written."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """`@celeriac.task`, `adelay()` and `aget()` with real brokers and result backends."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """A pytest process that is killed with SIGKILL leaves no workers or servers running."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The pytest plugin, in the tests of a project of its own."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest_plugins = ["pytester"]

@@ -1,7 +1,5 @@
 """`celeriac queues`, `status` and `why` on RabbitMQ and Redis."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

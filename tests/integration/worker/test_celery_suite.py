@@ -1,7 +1,5 @@
 """Celery's own integration tests pass on our transports and executors, but for a list of exceptions with reasons."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

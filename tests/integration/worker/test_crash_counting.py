@@ -1,7 +1,5 @@
 """With default settings, only a task that kills its worker becomes poison."""
 
-from __future__ import annotations
-
 import re
 import signal
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The requests and connections of an idle worker with default settings. A slow machine only makes fewer requests."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """On every broker, a worker tells a new call with a used task id from a late copy of a call that has ended."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Workers start only once the services that their tasks need are responding."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer

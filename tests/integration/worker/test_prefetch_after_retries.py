@@ -1,7 +1,5 @@
 """A pool with `prefetch = 1` holds one task for each slot, although Celery raises the count for each retry."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import closing

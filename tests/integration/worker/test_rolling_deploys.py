@@ -1,7 +1,5 @@
 """A deploy that adds a task leaves no dead letter, although old workers receive its calls."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

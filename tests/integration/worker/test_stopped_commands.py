@@ -1,7 +1,5 @@
 """A platform that signals every process of a worker interrupts a task's command, and does not fail the task."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A budget for the work that a plain task causes, so that a new feature cannot make it dearer unnoticed."""
 
-from __future__ import annotations
-
 from benchmarks.defaults.servers import SharedServers
 from benchmarks.defaults.systems import SYSTEMS
 from benchmarks.work.counting import Work, counting_work

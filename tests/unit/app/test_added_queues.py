@@ -1,7 +1,5 @@
 """Retries of tasks from a queue that the worker's child processes do not know."""
 
-from __future__ import annotations
-
 import pytest
 from celery.exceptions import QueueNotFound
 

@@ -1,7 +1,5 @@
 """A plan takes effect however the app is configured. `make test-full` runs this on every supported Celery."""
 
-from __future__ import annotations
-
 import ast
 import pickle
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finding the Celery app that a command works on."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Connection settings that application code assigns after `create_app()`."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A Redis server that would evict tasks is refused before a task is accepted."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """A move takes the state that expires by itself."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from datetime import timedelta
 

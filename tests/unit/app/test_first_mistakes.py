@@ -1,7 +1,5 @@
 """A beginner's mistakes raise Celery's own errors, with a note that says what to do."""
 
-from __future__ import annotations
-
 import traceback
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The janitor's schedule on a virtual clock, and an app's chores."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Celery's worker command without the rest of Celery's command line."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any, ClassVar

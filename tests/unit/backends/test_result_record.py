@@ -1,7 +1,5 @@
 """The record of a success is the one that Celery builds."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Buffered results are written in order and in batches, before `flush` returns."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The order of writes, held against a plain model of its three rules."""
 
-from __future__ import annotations
-
 import sqlite3
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which file a result URL names."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The polling interval while waiting for a result."""
 
-from __future__ import annotations
-
 from celeriac.backends.sqlite import MAX_POLL_INTERVAL_S, MIN_POLL_INTERVAL_S, poll_interval_s
 from celeriac.backends.waiting import max_poll_pause_s
 

@@ -1,7 +1,5 @@
 """Every step of a failed or cancelled workflow gets a final state, whatever the workflow's shape."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chain, chord, group
 from celery.states import READY_STATES

@@ -1,7 +1,5 @@
 """The commands, options and plan keys that messages and docs mention exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

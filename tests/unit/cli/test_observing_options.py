@@ -1,7 +1,5 @@
 """`--broker` and CELERY_BROKER_URL give a command an in-memory plan."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """A pool process holds one connection for each server, and only while it has work."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The Redis clients of a slot take turns on one connection."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

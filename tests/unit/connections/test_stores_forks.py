@@ -1,7 +1,5 @@
 """SQLite across forks: a pool forks its processes whatever other threads do with their files."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

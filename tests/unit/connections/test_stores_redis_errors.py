@@ -1,7 +1,5 @@
 """Classification of Redis errors, including those that Redis 6 raises from scripts."""
 
-from __future__ import annotations
-
 import pytest
 from redis import exceptions
 from redis._parsers.base import BaseParser

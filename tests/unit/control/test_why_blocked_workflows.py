@@ -1,7 +1,5 @@
 """`celeriac why` for a workflow whose only pending task is blocked, and therefore not in the broker."""
 
-from __future__ import annotations
-
 import pytest
 from celery import chord, group
 

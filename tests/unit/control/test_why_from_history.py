@@ -1,7 +1,5 @@
 """`celeriac why` uses the run history and dead letters when the broker and results know nothing."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from datetime import timedelta

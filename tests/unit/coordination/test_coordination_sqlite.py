@@ -1,7 +1,5 @@
 """Clocks, schema versions and pruning in the SQLite coordination store."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The conditional update of a document, with another writer between its read and its write."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The rate limiter's invariants, checked with a simulated clock."""
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left
 from collections import deque

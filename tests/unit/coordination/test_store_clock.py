@@ -1,7 +1,5 @@
 """The estimate of a store's time."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.coordination.clock import StoreClock

@@ -1,7 +1,5 @@
 """The plan that the rendering tests use."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

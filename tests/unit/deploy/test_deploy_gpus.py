@@ -1,7 +1,5 @@
 """A pool's GPUs in the rendered files."""
 
-from __future__ import annotations
-
 import pytest
 from ruamel.yaml import YAML
 

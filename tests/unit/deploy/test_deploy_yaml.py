@@ -1,7 +1,5 @@
 """YAML with comments: read back alike by readers of both versions, with its notes where they belong."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The files in an example's deploy/ are what its plan is rendered to; after a change: `make render` there."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from pathlib import Path

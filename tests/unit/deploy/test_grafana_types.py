@@ -1,7 +1,5 @@
 """Dashboards in the types that Grafana's own schema is: what they do not name Grafana would ignore."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The KEDA objects that are rendered for each scaler."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A variable that the plan reads either takes effect in a deployment, or `render` says that it does not."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

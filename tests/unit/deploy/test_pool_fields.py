@@ -1,7 +1,5 @@
 """Every field of a pool reaches every deployment target. A new field fails here until each target handles it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -3,8 +3,6 @@
 CELERIAC_WRITE_GOLDEN=1 .venv/bin/python -m pytest tests/unit/deploy -k dashboards      writes these anew: read the diff
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

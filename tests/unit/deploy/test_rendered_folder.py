@@ -1,7 +1,5 @@
 """A folder of rendered files: what was changed by hand is seen, and kept."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.deploy.folder import CHECKSUMS_FILE, RenderedFolder, WriteResult

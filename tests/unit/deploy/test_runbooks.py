@@ -1,7 +1,5 @@
 """Every alert has its runbook, every runbook its alert, and the commands in them exist."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

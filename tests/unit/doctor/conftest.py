@@ -1,7 +1,5 @@
 """A test system in a temporary directory: a plan with an SQLite broker, its app, and an optional consumer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sizing advice from recorded runs and from the tasks that are waiting now."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import closing

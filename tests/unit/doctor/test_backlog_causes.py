@@ -1,7 +1,5 @@
 """The causes and levels that the doctor reports for a simulated queue and its workers."""
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

@@ -1,7 +1,5 @@
 """Every kind of incident is a short card in whole sentences, with its code marked."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The production checklist: fifteen items, answered from the plan and the settings of its app."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Manifests show which changes break the calls of the previous release."""
 
-from __future__ import annotations
-
 import msgspec
 import pydantic
 import pytest

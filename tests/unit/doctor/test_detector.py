@@ -1,7 +1,5 @@
 """The detector on seeded synthetic activity."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import defaultdict

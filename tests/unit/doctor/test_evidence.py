@@ -1,7 +1,5 @@
 """The evidence that recorded runs and waiting calls give for a change."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

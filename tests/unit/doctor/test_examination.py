@@ -1,7 +1,5 @@
 """Running the doctor: deadlines, failing rules, rule selection and the reference page."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

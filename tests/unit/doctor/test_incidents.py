@@ -1,7 +1,5 @@
 """Findings are joined by cause, and a task that reports progress is not stuck."""
 
-from __future__ import annotations
-
 from graphlib import TopologicalSorter
 from types import SimpleNamespace
 from typing import get_args

@@ -1,7 +1,5 @@
 """The notifier: when incidents open and end, what their messages contain, and how they are delivered."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

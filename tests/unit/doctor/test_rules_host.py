@@ -1,7 +1,5 @@
 """The rules of this host: heartbeat files, the supervisor's own file, disks, memory."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

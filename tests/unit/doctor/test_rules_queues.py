@@ -1,7 +1,5 @@
 """The rules of queues, on an embedded broker with real messages and a real reader."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from types import SimpleNamespace
 

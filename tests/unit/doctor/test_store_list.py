@@ -1,7 +1,5 @@
 """Every store on the plan's list has a probe, and `doctor` reports its outage."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import get_args

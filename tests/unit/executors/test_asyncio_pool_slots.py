@@ -1,7 +1,5 @@
 """The asyncio pool alone: which slots plain functions and decorated coroutines get."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

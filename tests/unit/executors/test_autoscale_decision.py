@@ -1,7 +1,5 @@
 """The decision how many slots or workers there should be."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

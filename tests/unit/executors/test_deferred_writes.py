@@ -1,7 +1,5 @@
 """What the main process takes over from a dead slot never has a result without the follow-up that precedes it."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The dispatcher on virtual time, with a real socket and broker, and slots that the test plays."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from types import SimpleNamespace

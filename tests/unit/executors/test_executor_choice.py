@@ -1,7 +1,5 @@
 """The rules by which a pool gets its executor."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """`celeriac check` reports the pools that cannot stop a task whose permit expires."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac import Policy, create_app

@@ -1,7 +1,5 @@
 """How long a worker may hold a message, and when RabbitMQ's consumer timeout is too short for that."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """When a worker gives up a permit that it has not renewed, or a message that another worker has started."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

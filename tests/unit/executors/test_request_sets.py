@@ -1,7 +1,5 @@
 """Other threads can read a worker's requests while they change."""
 
-from __future__ import annotations
-
 import weakref
 
 from celeriac.internals.worker import snapshot_request_set

@@ -1,7 +1,5 @@
 """The slots of a worker share Celery's rate limit, and take turns."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from celeriac.executors.processes import rate_limits

@@ -1,7 +1,5 @@
 """The task events that slots pass to their parent, as a monitor receives them."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

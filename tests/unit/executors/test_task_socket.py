@@ -1,7 +1,5 @@
 """The socket between a parent and its slots gives each message to one slot, and always knows which."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Time limits that are set in code are reported when the executor would ignore them."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 

@@ -1,7 +1,5 @@
 """Messages of AMQP are read and written as py-amqp does it, or left to py-amqp."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A table that is read by a remembered layout is what py-amqp reads."""
 
-from __future__ import annotations
-
 import pytest
 from amqp.serialization import loads
 from hypothesis import given, settings

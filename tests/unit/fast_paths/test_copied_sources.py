@@ -1,7 +1,5 @@
 """A copy of Celery's code is used only while that code is what it was copied from."""
 
-from __future__ import annotations
-
 import functools
 from importlib import import_module
 

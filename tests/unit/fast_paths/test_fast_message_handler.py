@@ -1,7 +1,5 @@
 """The fast path from message to request produces the same request and events as Celery."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The fast path for publishing is used only for plain calls, and never bypasses a patched Celery."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The fast descriptions and decodings of arguments equal Celery's and kombu's."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from decimal import Decimal
 

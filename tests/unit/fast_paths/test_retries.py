@@ -1,7 +1,5 @@
 """The cached traceback of a retry has the same text as Python's own."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

@@ -1,7 +1,5 @@
 """The fast tracer behaves like Celery's own, whatever a task does."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import celery

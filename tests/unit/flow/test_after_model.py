@@ -1,7 +1,5 @@
 """Tasks that run after others or after an event, against a model, on the embedded broker and without a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

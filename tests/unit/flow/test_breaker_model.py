@@ -1,7 +1,5 @@
 """The breaker against a model of it: whatever calls begin, end and die in whatever order, in three processes."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from dataclasses import dataclass, field

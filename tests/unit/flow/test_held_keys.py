@@ -1,7 +1,5 @@
 """The order in which ordered keys that are standing still are reported."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from celeriac.flow.ordered.ordering import HeldKey, HeldKeys

@@ -1,7 +1,5 @@
 """The table in which pool processes show their permits to the main process."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from unittest.mock import patch

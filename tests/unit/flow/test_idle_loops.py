@@ -1,7 +1,5 @@
 """How often flow control asks its store while there is no work, and how soon it reacts, on virtual time."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock

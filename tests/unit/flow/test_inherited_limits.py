@@ -1,7 +1,5 @@
 """Limits, pauses and overrides follow a task into a narrower entry, and through a rename."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Once an ordered key has advanced, no copy of an earlier call runs."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A call shares a task's id only if that task will run with the call's arguments, or with newer ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta

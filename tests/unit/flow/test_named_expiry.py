@@ -1,7 +1,5 @@
 """The plan's `expires` applies to a call by name, although its sender has not imported the task."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 
 import pytest

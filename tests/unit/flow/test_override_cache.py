@@ -1,7 +1,5 @@
 """Threads that share a process's view of the pauses and overrides."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing

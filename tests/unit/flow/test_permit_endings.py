@@ -1,7 +1,5 @@
 """When a worker stops holding a permit or a reservation, and how long it trusts a renewal."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

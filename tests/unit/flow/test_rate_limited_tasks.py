@@ -1,7 +1,5 @@
 """The rate of a task as runs meet it: what counts, who waits, and for how long."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Accepted tasks still run after one request to a store has failed, or the task ahead of them was lost."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A refused renewal ends a permit only if the permit can have expired."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Permits are released after outages, and a send makes as few requests as it can."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Whether a worker has a reason to sweep, and which limits it considers declared."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac import Batch, Policy

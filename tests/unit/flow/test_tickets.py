@@ -1,7 +1,5 @@
 """A ticket shows whether two messages are copies of one call, or only share a task id."""
 
-from __future__ import annotations
-
 from celeriac.coordination.permits import (
     are_of_one_call,
     make_second_ticket_for_task,

@@ -1,7 +1,5 @@
 """Reading runs from events: what Celery sends, what anybody may send, and arguments as the plan lets them be kept."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The run recorder's handling of database errors, and pruning."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

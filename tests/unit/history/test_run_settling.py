@@ -1,7 +1,5 @@
 """The history takes the end of a run from its result if the final event was lost."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

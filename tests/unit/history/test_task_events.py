@@ -1,7 +1,5 @@
 """The task event dispatcher: batching, added fields and broker outages."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The bases of tasks, as a Django project takes them."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Plan

@@ -1,7 +1,5 @@
 """The private names of Celery mean what we take them for."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 

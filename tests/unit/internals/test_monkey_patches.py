@@ -1,7 +1,5 @@
 """ARCHITECTURE.md lists every place where Celeriac replaces code on an object of another library."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

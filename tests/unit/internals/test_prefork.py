@@ -1,7 +1,5 @@
 """The prefork pool keeps track of its running jobs when a worker loses its broker connection."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Private names of Celery, kombu and redis-py are touched only in `internals` and `fast_paths`, and exist."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re
@@ -54,7 +52,7 @@ def names_of_class(kind: type) -> frozenset[str]:
     """Return the private names that a class of a library defines or sets on its instances."""
     try:
         source = inspect.getsource(kind)
-    except (OSError, TypeError):
+    except OSError, TypeError:
         source = ""
     set_there = re.findall(r"(?:def |self\.|^    )(_[a-zA-Z]\w*)", source, re.MULTILINE)
     return frozenset(filter(is_private, [*vars(kind), *set_there]))

@@ -1,7 +1,5 @@
 """A task that passes its own headers on to the tasks that it sends."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import signals

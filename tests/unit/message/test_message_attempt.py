@@ -1,7 +1,5 @@
 """One module answers questions about a message's past, and it knows every kind of message."""
 
-from __future__ import annotations
-
 import ast
 from datetime import timedelta
 from pathlib import Path

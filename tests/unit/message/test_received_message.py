@@ -1,7 +1,5 @@
 """A task's state comes from the message that was received, whatever libraries do with Celery's request."""
 
-from __future__ import annotations
-
 import ast
 from datetime import timedelta
 from pathlib import Path

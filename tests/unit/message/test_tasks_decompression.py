@@ -1,7 +1,5 @@
 """Decompression that stops."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

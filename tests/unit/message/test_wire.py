@@ -1,7 +1,5 @@
 """What the headers of messages say."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

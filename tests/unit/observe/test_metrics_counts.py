@@ -1,7 +1,5 @@
 """Counter files are summed exactly once, whatever happened to the process that wrote them."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

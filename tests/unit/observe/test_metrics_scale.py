@@ -1,7 +1,5 @@
 """The /scale endpoint: its value, authentication, and its response during a broker outage."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

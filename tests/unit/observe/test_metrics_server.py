@@ -1,7 +1,5 @@
 """The metrics server's handling of client connections."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import threading

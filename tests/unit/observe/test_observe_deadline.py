@@ -1,7 +1,5 @@
 """Reading a metrics source with a deadline, so that a hanging broker does not block scrapes."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Logs: what a record says, what it never says, and files that many processes write."""
 
-from __future__ import annotations
-
 import copy
 import json
 import logging

@@ -1,7 +1,5 @@
 """The reference pages of metrics and events."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Celery's "received" line is logged at DEBUG, unless the application has decided otherwise."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

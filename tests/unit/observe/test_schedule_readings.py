@@ -1,7 +1,5 @@
 """What a scrape says of schedules: how late the last fire was, and how long one is overdue."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What `celery inspect stats`, `inspect conf` and `celery report` reply contains no broker password."""
 
-from __future__ import annotations
-
 import pickle
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The estimate of a plan's connections agrees with the PostgreSQL guide."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Plan, Pool, Queue

@@ -1,7 +1,5 @@
 """Cron times, judged as Celery's crontab reads them."""
 
-from __future__ import annotations
-
 import pytest
 from celery.schedules import ParseException, crontab
 from hypothesis import given, settings
@@ -78,7 +76,7 @@ def test_single_number_is_validated_as_in_celery(column, number):
     try:
         crontab(**dict(zip(FIELDS, columns, strict=True)))
         celery_takes_it = True
-    except (ValueError, ParseException):
+    except ValueError, ParseException:
         celery_takes_it = False
     assert (cron_validation_error(" ".join(columns)) is None) == (
         celery_takes_it or (column, number) == (4, 7)

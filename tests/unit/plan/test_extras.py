@@ -1,7 +1,5 @@
 """Extras: the table from a plan to what it needs, held against what Celeriac declares and what is installed."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from importlib.metadata import distribution
 

@@ -1,7 +1,5 @@
 """Rules of [alerts]: labels Prometheus takes, pages that can be found."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Alerts, Plan, check, read_plan

@@ -1,7 +1,5 @@
 """The CPU limit of a container, and the concurrency that follows from it."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Plan, Pool, Queue, Resources

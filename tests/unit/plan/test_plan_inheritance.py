@@ -1,7 +1,5 @@
 """What a narrower `[tasks]` entry takes from broader ones and from the code."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import tomllib

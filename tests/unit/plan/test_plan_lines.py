@@ -1,7 +1,5 @@
 """Where the keys of a TOML text stand."""
 
-from __future__ import annotations
-
 import tomllib
 
 from hypothesis import given, settings

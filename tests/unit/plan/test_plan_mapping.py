@@ -1,7 +1,5 @@
 """A plan in a Python mapping is read as strictly as one in a file."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

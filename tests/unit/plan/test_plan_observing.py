@@ -1,7 +1,5 @@
 """What a plan says of metrics, logs and traces must hold together."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Error messages for plan values of the wrong type or shape."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

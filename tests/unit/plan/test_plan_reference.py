@@ -1,7 +1,5 @@
 """The reference page and the JSON Schema say what the reader does."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

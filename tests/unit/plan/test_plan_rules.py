@@ -1,7 +1,5 @@
 """What `check` proves of a plan as a whole."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

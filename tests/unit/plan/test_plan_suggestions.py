@@ -1,7 +1,5 @@
 """Common mistakes in a plan get a specific fix."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.errors import PlanError

@@ -1,7 +1,5 @@
 """Whatever a plan is built of in Python, it is judged, and one without a problem can be run."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st

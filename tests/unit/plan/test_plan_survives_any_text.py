@@ -1,7 +1,5 @@
 """No text makes the plan reader crash or take quadratic time."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """PostgreSQL URLs in a plan: parsing, the stores that default to the broker, and errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Plan, check

@@ -1,7 +1,5 @@
 """What a schedule of the plan must keep: one clock, a known zone, a real moment, a place for the sun."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from typing import Any
 

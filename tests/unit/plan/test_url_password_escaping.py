@@ -1,7 +1,5 @@
 """Passwords that contain reserved URL characters."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.plan import Plan, check

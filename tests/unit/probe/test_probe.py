@@ -1,7 +1,5 @@
 """The probe: what it makes of heartbeat files, and how quickly."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """What a bounded queue accepts, up to its last place and beyond it."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

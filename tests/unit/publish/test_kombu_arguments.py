@@ -1,7 +1,5 @@
 """A pooled producer treats the arguments of `publish` as kombu's own producer does."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

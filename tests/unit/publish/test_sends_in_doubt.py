@@ -1,7 +1,5 @@
 """A send whose confirmation was lost stays in doubt, whatever happens to its retries."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from pathlib import Path

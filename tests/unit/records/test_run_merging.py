@@ -1,7 +1,5 @@
 """Joining what was seen of a task: order and repetition make no difference, and the state follows from the whole."""
 
-from __future__ import annotations
-
 from functools import reduce
 
 import pytest

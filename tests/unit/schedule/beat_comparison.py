@@ -6,8 +6,6 @@ It needs its own process, because it configures Django. Each known difference is
 "Difference", and a line in docs/how-to/existing-schedules.md.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

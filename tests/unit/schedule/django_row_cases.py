@@ -1,7 +1,5 @@
 """Beat with django-celery-beat's tables. These configure Django, so test_own_schedules.py runs them separately."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """The schedules that an application declares through Celery follow Celery's rules."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The next time of a cron expression, beside every minute looked through and beside Celery's own answer."""
 
-from __future__ import annotations
-
 import random
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """What a leader does about one schedule: on a real store and a real broker, by a clock that the test moves."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Leader election between beats, with a controlled clock."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path

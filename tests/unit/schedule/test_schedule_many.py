@@ -1,7 +1,5 @@
 """A beat with many schedules: what it does, and what it costs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path

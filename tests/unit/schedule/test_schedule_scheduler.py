@@ -1,7 +1,5 @@
 """The scheduler class as Celery's beat uses it."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """When schedules fire: exactly, in both daylight-saving nights, the same from wherever one asks."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any

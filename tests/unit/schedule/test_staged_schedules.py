@@ -1,7 +1,5 @@
 """Changes to stored schedules inside `celeriac.outbox()`, and the other schedule methods of `Operator`."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """Encrypted and signed messages are accepted only if they are unchanged."""
 
-from __future__ import annotations
-
 import copy
 import json
 import uuid

@@ -1,7 +1,5 @@
 """A late copy of a resumable task's earlier message cannot take the journal from the current run."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Deadlines, calls with a timeout, and backoff."""
 
-from __future__ import annotations
-
 import math
 import threading
 

@@ -1,7 +1,5 @@
 """A lazy pattern behaves like a compiled one, and every pattern that is declared lazily is valid."""
 
-from __future__ import annotations
-
 import re
 from importlib import import_module
 from pathlib import Path

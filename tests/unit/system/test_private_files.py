@@ -1,7 +1,5 @@
 """What is kept on disk is for its owner, or for the group that was given the folder."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import stat

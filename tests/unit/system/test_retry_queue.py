@@ -1,7 +1,5 @@
 """Calls that are repeated in the background."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.errors import CoordinationError

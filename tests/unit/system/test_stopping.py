@@ -1,7 +1,5 @@
 """A signal stops a process whatever its main thread holds."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

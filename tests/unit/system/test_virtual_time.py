@@ -1,7 +1,5 @@
 """The `virtual_time` fixture."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Celery's task options treat an `async def` task as they treat a `def` task."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import date
 

@@ -1,7 +1,5 @@
 """Each level of a chain of groups runs once, after the whole of the previous level, and receives its results."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

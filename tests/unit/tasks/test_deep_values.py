@@ -1,7 +1,5 @@
 """A value that contains itself or is nested very deeply is refused with a coded error, and nothing is sent."""
 
-from __future__ import annotations
-
 import pytest
 
 from applications.inline_shop import MakeShop

@@ -1,7 +1,5 @@
 """Retries under `task_eager_propagates`, on stock Celery and on Celeriac."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import celery

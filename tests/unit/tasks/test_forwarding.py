@@ -1,7 +1,5 @@
 """A task that waits receives the arguments that were sent, in the encoding in which they were sent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """`finish` ends every outcome in the documented order, and each path has only the stages that a policy needs."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock

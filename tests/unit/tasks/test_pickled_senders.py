@@ -1,7 +1,5 @@
 """However a task with `pickle` is called, it receives equal arguments or the call is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """What cannot be sent is refused at once, whichever way it would go."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from enum import StrEnum

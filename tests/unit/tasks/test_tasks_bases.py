@@ -1,7 +1,5 @@
 """The base classes of tasks, and hooks, without a worker."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -1,7 +1,5 @@
 """Which messages can be read as tasks."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 
@@ -134,7 +132,7 @@ NAMES = [
 def test_validation_raises_only_malformed_task(payload, headers):
     try:
         validate_task_message(message(payload, **headers))
-    except (MalformedTask, KombuError):
+    except MalformedTask, KombuError:
         return
     # What passes has the shape that Celery unpacks.
     if not isinstance(payload, dict):

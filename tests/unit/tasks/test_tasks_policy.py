@@ -1,7 +1,5 @@
 """How a policy takes hold of a task."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import celery

@@ -1,7 +1,5 @@
 """The Redis backend notifies and forgets pending results as Celery's does."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from typing import Any

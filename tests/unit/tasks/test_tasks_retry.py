@@ -1,7 +1,5 @@
 """Whether and when a failed task is tried again."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Type checkers see the parameters and the result of a `@celeriac.task`."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

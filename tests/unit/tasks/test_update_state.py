@@ -1,7 +1,5 @@
 """`update_state` on a result backend of Celery's."""
 
-from __future__ import annotations
-
 
 def test_a_failure_that_is_not_an_exception_can_be_read(make_shop):
     shop = make_shop(results="cache+memory://")

@@ -1,7 +1,5 @@
 """An event that comes before its `wait_for` is kept until it has released a task."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """A consumer that runs tasks itself delays fetches when that yields larger batches."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

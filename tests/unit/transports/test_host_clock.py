@@ -1,7 +1,5 @@
 """Converting `eta` and `expires` between the clocks of two hosts."""
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """The order of a lease's timings, which no single broker's code shows."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S, LeaseTiming

@@ -1,7 +1,5 @@
 """A worker reads ahead only while its tasks are short and frequent."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.transports.pacing import Linger, ReadAheadSize

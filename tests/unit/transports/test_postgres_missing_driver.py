@@ -1,7 +1,5 @@
 """The PostgreSQL broker reports a missing psycopg."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 

@@ -1,7 +1,5 @@
 """A consumer of the PostgreSQL broker pauses between fetches only while messages arrive in a fast stream."""
 
-from __future__ import annotations
-
 import math
 import time
 from unittest.mock import MagicMock, Mock

@@ -1,7 +1,5 @@
 """Messages that were read ahead are copied in batches that the connection can confirm in time."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """What a channel knows of its messages after its connection was lost."""
 
-from __future__ import annotations
-
 from celeriac.transports.rabbitmq.deliveries import DeliveryTracker, RedeliveryKind
 
 

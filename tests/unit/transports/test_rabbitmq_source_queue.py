@@ -1,7 +1,5 @@
 """Which queue a task from RabbitMQ says it is of: Celery sends its retries there."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

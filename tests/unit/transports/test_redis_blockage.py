@@ -1,7 +1,5 @@
 """Whether a Redis that pauses in some pattern counts as blocked, at whatever moment the watch begins."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

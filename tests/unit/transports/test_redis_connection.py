@@ -1,7 +1,5 @@
 """Connections of an app on Redis: which transport they take, and how they are named."""
 
-from __future__ import annotations
-
 import pytest
 from celery import Celery
 from kombu.exceptions import OperationalError

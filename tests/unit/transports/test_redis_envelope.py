@@ -1,7 +1,5 @@
 """A message in a list says what stock kombu would have it say, and its body comes back byte for byte."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from datetime import UTC, date, datetime

@@ -1,7 +1,5 @@
 """The script that pushes messages to one list stores each send once."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A sender's burst makes SQLite consumers fetch less often."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from types import SimpleNamespace

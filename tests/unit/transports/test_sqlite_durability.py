@@ -3,8 +3,6 @@
 A power failure is simulated by copying each file whenever its log is synced, and then reading the last copy.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

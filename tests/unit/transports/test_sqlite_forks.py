@@ -1,7 +1,5 @@
 """The broker's file across forks: a pool forks its slots whatever the lease's thread is doing."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Concurrent publishes to the embedded broker share one commit, and each gets its own outcome."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Where a broker's file is, read from its URL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

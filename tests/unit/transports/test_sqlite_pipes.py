@@ -1,7 +1,5 @@
 """The removal of the SQLite broker's unused pipes and their directories."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The embedded broker deletes a queue that was declared with `expires` and has no consumer."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

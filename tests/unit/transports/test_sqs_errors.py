@@ -1,7 +1,5 @@
 """SQS's errors, each told with its remedy."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """SQS visibility leases, tested against a fake client."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

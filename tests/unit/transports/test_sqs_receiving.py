@@ -1,7 +1,5 @@
 """The thread that receives a queue's messages, against a queue that answers as it is told."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A message stays unsettled until the broker has processed its acknowledgement."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

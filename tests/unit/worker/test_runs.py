@@ -1,7 +1,5 @@
 """What a worker concludes from a task's run ids."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A message that the worker cannot trust must not end the task whose id it bears."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks of the TLS settings that an app supplies, which the plan's own rules cannot see."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

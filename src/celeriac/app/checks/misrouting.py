@@ -1,7 +1,5 @@
 """Detection of setups in which tasks are sent to a broker or queue that the plan's workers do not consume."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A task's complete policy passes through the plan's own validation, so the same m
 plan, and in their combination.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from celery import Celery

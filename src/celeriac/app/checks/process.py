@@ -1,8 +1,6 @@
 """Which start checks a process has passed. The checks themselves are imported only when they first run."""
 
 # ruff: noqa: PLC0415 - many processes of an application never use a task
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -4,8 +4,6 @@ A worker's main process looks for such workers, and notes in the record of relea
 that stores results follows that record.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing, suppress
 from typing import Any

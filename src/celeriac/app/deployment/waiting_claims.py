@@ -5,8 +5,6 @@ So a claim is copied as unsent, which no call joins, and is confirmed only if it
 Claims that hold a call move with the blocked tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The `PendingStore` adapter for the tasks that flow control holds in the coordination store."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

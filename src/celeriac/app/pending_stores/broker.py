@@ -1,7 +1,5 @@
 """The `PendingStore` adapter for a broker, built on its `BrokerAdmin` and its channel."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

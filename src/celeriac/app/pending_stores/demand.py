@@ -1,7 +1,5 @@
 """The number of tasks that additional workers could run, which drives autoscaling."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """The `PendingStore` adapter for a broker that the plan lists but that is not in use."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Workers forward the tasks that were left in a fallback broker while the preferred broker was unavailable."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Repeated counts of pending tasks for a long-running process, with a deadline for each store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

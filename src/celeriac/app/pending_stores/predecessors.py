@@ -5,8 +5,6 @@ before the plan's first `after=`. Its dependents or its parent would wait for ev
 pending tasks for it.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterator

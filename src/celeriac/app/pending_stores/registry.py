@@ -1,7 +1,5 @@
 """`PendingTasks`, which runs one operation against every store of a plan."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

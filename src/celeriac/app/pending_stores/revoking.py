@@ -1,7 +1,5 @@
 """The `Revoke` callback, which records the tasks that a store is about to delete as revoked."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 

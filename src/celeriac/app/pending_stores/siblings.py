@@ -1,7 +1,5 @@
 """Copies of a plan and of its app that use another broker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """The `PendingStore` adapters for the spool and the outbox, which hold tasks that are not yet published."""
 
-from __future__ import annotations
-
 import time
 from abc import ABC, abstractmethod
 from collections import Counter

@@ -4,8 +4,6 @@ Each message is fetched under a lease, published, and then acknowledged. An inte
 and a target that deduplicates messages receives each of them once.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Background polling of the runnable tasks in a pool's queues, for autoscaling."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import NamedTuple

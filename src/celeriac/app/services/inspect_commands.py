@@ -1,7 +1,5 @@
 """Remote control commands that report on a worker and its running tasks."""
 
-from __future__ import annotations
-
 import platform
 from contextlib import suppress
 from typing import Any

@@ -5,8 +5,6 @@ or two searches have not found its owner in the very store that the value's note
 keeps every value that it may need.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

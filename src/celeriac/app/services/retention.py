@@ -1,7 +1,5 @@
 """The janitor's chores in the main process of every worker, and in the recorder."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any

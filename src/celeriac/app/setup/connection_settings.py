@@ -4,8 +4,6 @@ Celery allows connection settings to be assigned at any time before they are use
 application code changes one.
 """
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, replace
 from operator import attrgetter

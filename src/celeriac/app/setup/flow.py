@@ -1,7 +1,5 @@
 """Creates an app's flow control."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 from celeriac.flow import FlowControl

@@ -1,7 +1,5 @@
 """Loading of a project's Celery app, and starting its worker."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

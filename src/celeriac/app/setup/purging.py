@@ -1,7 +1,5 @@
 """Ends the turns of the ordered calls that Celery's own purge deletes. Their keys would otherwise wait for `skip`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ lock on the selection, and a process that starts meanwhile uses the same broker.
 kernel releases the lock and the next process selects a broker again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -79,7 +77,7 @@ def read_last_broker_selection(folder: Path) -> BrokerSelection | None:
     """Return the most recent selection, even if no process is using it any more."""
     try:
         return msgspec.json.decode((folder / FILE).read_bytes(), type=BrokerSelection)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """The listener that all Redis result backends of an app share in one process."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 

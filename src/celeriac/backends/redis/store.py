@@ -1,7 +1,5 @@
 """Execution of the result backend's Lua scripts, with coded errors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
@@ -58,7 +56,7 @@ class ResultScriptRunner:
                 self._runner = vars(self.client).setdefault("celeriac_runner", runner)
             try:
                 return self._runner.run(script, keys, arguments)
-            except (exceptions.ConnectionError, exceptions.TimeoutError):
+            except exceptions.ConnectionError, exceptions.TimeoutError:
                 # The connection may have been stale. The client applies its own retry policy.
                 script, arguments = fit_arguments(script, len(keys), arguments)
                 return self.client.eval(script.text, len(keys), *keys, *arguments)

@@ -1,7 +1,5 @@
 """The tasks that are waiting for an approval or another event."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

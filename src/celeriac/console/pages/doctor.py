@@ -1,7 +1,5 @@
 """The findings of `celeriac doctor`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from celeriac.console import reads

@@ -1,7 +1,5 @@
 """Circuit breakers, concurrency and rate limits, and paused tasks and keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from urllib.parse import urlencode
 

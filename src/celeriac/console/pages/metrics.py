@@ -1,7 +1,5 @@
 """Charts and per-task statistics."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 

@@ -1,7 +1,5 @@
 """The overview: problems, recent failures, queues and upcoming schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from functools import partial
 from typing import Any

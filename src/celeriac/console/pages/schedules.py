@@ -1,7 +1,5 @@
 """The schedules and their outcomes, with actions to set, delete, run, skip and pause them."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The form for sending a new task."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

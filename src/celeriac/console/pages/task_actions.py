@@ -1,7 +1,5 @@
 """The actions on one task: cancel, skip, reschedule, approve, reject and run again."""
 
-from __future__ import annotations
-
 import threading
 import time
 

@@ -1,7 +1,5 @@
 """Reads everything that is stored about one task, for its page and for the actions on it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Finds the `ordered` keys that are standing still, and lets them continue without the calls that they wait for."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import closing
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Sends a task on a user's behalf."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Cancels what an id stands for: a task, or the unfinished tasks of a chain, a group or a chord."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -74,7 +72,7 @@ def hold_back_dead_members(app: Celery, names: Sequence[str]) -> list[str]:
     """
     try:
         store_cancellations(get_flow_control(app).context, names)
-    except (CeleriacError, OSError):
+    except CeleriacError, OSError:
         return ["The cancellation was not stored, so a replay would still run a workflow's dead letters."]
     return []
 

@@ -1,7 +1,5 @@
 """Has the workers cancel the tasks of a chain, a group or a chord, because the broker cannot be searched for them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
@@ -67,7 +65,7 @@ def _store_markers(app: Celery, markers: Sequence[str]) -> bool:
         return False
     try:
         store_revocations(flow.context, markers)
-    except (CeleriacError, OSError):
+    except CeleriacError, OSError:
         return False
     return True
 

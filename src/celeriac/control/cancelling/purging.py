@@ -1,7 +1,5 @@
 """Removes all waiting tasks of a queue, from every store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

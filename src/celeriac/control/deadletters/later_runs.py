@@ -4,8 +4,6 @@ A restored records database lists a letter as unresolved although it has been re
 coordination store remember that replay, and would reject another one with the same generation as outdated.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from celery import states

@@ -1,7 +1,5 @@
 """Reads a dead letter for an operator's action, or says why that action is impossible."""
 
-from __future__ import annotations
-
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.redaction import shell_quote

@@ -1,7 +1,5 @@
 """Ends the waits of `ordered` keys for dead letters that have just been replayed or discarded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import closing
 from typing import TYPE_CHECKING

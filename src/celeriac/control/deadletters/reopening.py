@@ -5,8 +5,6 @@ withdrawn first, so that a task which runs in the meantime finds the replayed on
 that may still be queued.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

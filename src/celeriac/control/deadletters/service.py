@@ -1,7 +1,5 @@
 """Operator actions on dead letters: list, show, edit, replay, discard and export."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing

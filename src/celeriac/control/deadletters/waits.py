@@ -1,7 +1,5 @@
 """Makes the replay of a task that has waited in vain, with `after=` or `wait_for`, wait again."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from celery import states

@@ -1,7 +1,5 @@
 """Erases checkpoints, streams, events and the mentions of a key from the coordination store."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """Finds the finished tasks that have received the data of an erasure's tasks, as far as the history shows them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 

@@ -1,7 +1,5 @@
 """Erases tasks from one store after another. The records come last, so that a repetition finds the same tasks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Sequence
 from contextlib import closing

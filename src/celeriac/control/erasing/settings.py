@@ -1,7 +1,5 @@
 """Reports the schedules, pauses, overrides and breakers that name a key. Removing one is an operator's decision."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing

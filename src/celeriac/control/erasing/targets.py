@@ -1,7 +1,5 @@
 """What an erasure has found."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field

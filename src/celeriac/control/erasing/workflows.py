@@ -1,7 +1,5 @@
 """Reads the waiting messages and the dead letters, to find where an erasure's tasks share a workflow with others."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Finding out why a task is held back: a rate limit, a circuit breaker, debouncing or batching."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """The description of a task that may be pending, dead and recorded at the same time."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from celeriac.control.explaining.explanation import Explanation

@@ -1,7 +1,5 @@
 """The answer of `celeriac why`, and the changes that its parts make to it."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

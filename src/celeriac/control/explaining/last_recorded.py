@@ -1,7 +1,5 @@
 """The explanations of `celeriac why` for a task that is found only in the recorded history."""
 
-from __future__ import annotations
-
 from celeriac.control.explaining.repeats import explain_repeats
 from celeriac.control.explaining.verdict import (
     FINISH_THE_DEPLOY,

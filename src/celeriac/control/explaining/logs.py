@@ -1,7 +1,5 @@
 """The logs of a task's attempts, as its page and `celeriac why` show them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from celeriac.control.explaining.repeats import explain_repeats

@@ -1,7 +1,5 @@
 """The latest output of a task's stream, as text for operators."""
 
-from __future__ import annotations
-
 import msgspec
 from celery import Celery
 from celery.utils.saferepr import saferepr

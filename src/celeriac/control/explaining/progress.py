@@ -1,7 +1,5 @@
 """The reported progress, the stack and the log lines of a running task."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Lookups for `celeriac why` when an id belongs to a dead letter, a group or an unsent step of a canvas."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -111,7 +109,7 @@ def read_canvas_ids(group: str | None, body: bytes) -> set[str]:
     """Return the id of a message's group and, if its body is plain JSON, those of its later steps and callbacks."""
     try:
         decoded = json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         decoded = None
     ids = {group, *upcoming_task_ids(decoded), *upcoming_stage_ids(decoded), *callback_ids(decoded)}
     return {name for name in ids if isinstance(name, str)}
@@ -156,5 +154,5 @@ def _canvas_part_containing_id(body: bytes, name: str) -> str | None:
     try:
         canvas = json.loads(body)[2]
         return next((place for place, part in canvas.items() if name in json.dumps(part)), None)
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return None

@@ -1,7 +1,5 @@
 """Explains why a task started more than once."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
 from typing import Literal

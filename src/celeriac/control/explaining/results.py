@@ -1,7 +1,5 @@
 """Reading a task's result for an operator command, whether or not there is a working result backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Adds a task's checkpoints and children to its explanation."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The sentences of `celeriac why`: where a task is waiting, or how it ended."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Any, Literal
 

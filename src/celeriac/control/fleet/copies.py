@@ -1,7 +1,5 @@
 """Reads the copies of running tasks without `acks_late`, which the broker no longer has."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple

@@ -3,8 +3,6 @@
 The task history has those that interrupted a task, on any host. The `DeathLog` has every worker of this host.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Running an action once per deployment, however many workers start or restart."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time

@@ -1,7 +1,5 @@
 """Draining this host's workers, which finish their running tasks and then exit."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Running the plan's release command once for each version, however many hosts start at the same time."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The readings that the metrics server takes from the broker and the workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any

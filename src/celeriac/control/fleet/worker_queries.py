@@ -3,8 +3,6 @@
 Workers are asked by remote control. On a broker without it, this host's workers are known by their heartbeat files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

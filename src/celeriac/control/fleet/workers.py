@@ -1,7 +1,5 @@
 """Inspects and controls running workers through Celery's remote control."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections.abc import Sequence

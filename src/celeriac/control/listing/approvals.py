@@ -1,7 +1,5 @@
 """The tasks that are waiting for an event, in `receive` or `wait_for`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import islice

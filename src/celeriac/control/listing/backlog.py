@@ -1,7 +1,5 @@
 """Breaks a queue's waiting tasks down by task, key, tag and argument, to show who fills it."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

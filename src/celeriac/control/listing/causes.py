@@ -1,7 +1,5 @@
 """The filters that select tasks by what they wait for or hold up. They read what the health checks count."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Finding chords that cannot finish because some of their header tasks were lost."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING

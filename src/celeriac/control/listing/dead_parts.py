@@ -1,7 +1,5 @@
 """Finding chords whose body cannot run because a header task is a dead letter."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Groups the recorded failures that have no dead letter, such as those of workers without Celeriac."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections import Counter, defaultdict

@@ -5,8 +5,6 @@ have succeeded, but their messages name it. The id of a step in the middle stand
 The id of a callback, or of one member of a later group, stands only for that task.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from contextlib import closing

@@ -4,8 +4,6 @@ Tasks belong together if they share a group, if one announces the other as a lat
 in `call`. A common root is not enough, because every task that calls `delay()` passes its root on.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Reporting on circuit breakers, and closing them manually."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager

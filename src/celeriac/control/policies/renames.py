@@ -1,7 +1,5 @@
 """Finds the tasks whose pauses and overrides are stored under a former name."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING

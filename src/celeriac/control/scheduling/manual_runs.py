@@ -3,8 +3,6 @@
 They have a document of their own, because writing a ledger entry would start a schedule that beat has not seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta

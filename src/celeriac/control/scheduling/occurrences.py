@@ -1,7 +1,5 @@
 """The past occurrences of a schedule, and the states of their runs."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from datetime import date, datetime, time, tzinfo
 from functools import cache

@@ -1,7 +1,5 @@
 """Finds where a schedule is defined, for an operator who wants to change it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reporting on the outbox, and flushing it on request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import TYPE_CHECKING

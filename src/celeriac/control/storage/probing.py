@@ -1,7 +1,5 @@
 """A probe for each of a plan's stores. It creates and changes nothing, and raises if the store is unavailable."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import wait
 from contextlib import closing, suppress

@@ -4,8 +4,6 @@ The queue is paused while its messages move to a temporary queue and back. Publi
 next call completes an interrupted rebuild.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

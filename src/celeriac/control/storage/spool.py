@@ -1,7 +1,5 @@
 """Reporting on this host's spool, and flushing it on request."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

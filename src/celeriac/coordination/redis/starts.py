@@ -4,8 +4,6 @@ Each has a mark, which is 1 for a redelivery or else 0, followed by the run and 
 has only that digit. One hash has a plan's copies, and one sorted set lists them as "HOLDER KEY".
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """How the parts of the SQL coordination store reach its database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple

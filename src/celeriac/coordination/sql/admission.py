@@ -3,8 +3,6 @@
 One request reads all that the decisions need, and the writes travel with the commit.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

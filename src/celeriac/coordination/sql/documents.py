@@ -1,8 +1,6 @@
 """Versioned documents in SQL. One request reads or writes many of them."""
 
 # ruff: noqa: S608 - the statements are composed of constants
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any

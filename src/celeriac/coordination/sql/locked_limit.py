@@ -1,7 +1,5 @@
 """One limit inside a SQL transaction. No method waits for the server: a result is a function to be called later."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 

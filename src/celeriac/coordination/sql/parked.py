@@ -1,7 +1,5 @@
 """Counts and pages of the parked tasks in SQL, at a cost that does not depend on their number."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The operations of the SQL permit store that only read, and lock nothing."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The states of a row in the permits table, and the queries that its readers share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 

@@ -9,8 +9,6 @@ synchronous standbys. Others can read the changes a moment earlier. That is safe
 act, as the next holder of a limit's lock does, and a worker that claims a message.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence

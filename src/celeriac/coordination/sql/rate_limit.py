@@ -1,7 +1,5 @@
 """Rate limiting in SQL, inside a transaction that locks the rate limit's row."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Starts on PostgreSQL and SQLite. Each is a row, which loses its holder and its copy when the task ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 

@@ -8,8 +8,6 @@ Both databases run the same statements, which are written for PostgreSQL with pa
 store's time at the start of the transaction, or at its last `lock` or `read_clock`.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable

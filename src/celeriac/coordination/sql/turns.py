@@ -5,8 +5,6 @@ They need no column or index of their own, which a user without the CREATE privi
 parked. That is only where the search for it starts, so nothing has to update it when tasks leave.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from sqlalchemy import Connection, bindparam, select

@@ -4,8 +4,6 @@
 builds the panels, and `dashboards` arranges them.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

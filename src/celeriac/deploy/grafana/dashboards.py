@@ -1,7 +1,5 @@
 """The layout, variables and links that all Grafana dashboards share."""
 
-from __future__ import annotations
-
 import msgspec
 
 from celeriac.deploy.grafana.panels import DATASOURCE, Json, Panel

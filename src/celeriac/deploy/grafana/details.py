@@ -1,7 +1,5 @@
 """The Grafana dashboards for individual queues, tasks and pools."""
 
-from __future__ import annotations
-
 from celeriac.deploy.grafana.dashboards import (
     SELECT,
     PanelRow,

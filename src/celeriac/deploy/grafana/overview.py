@@ -1,7 +1,5 @@
 """The Grafana dashboard that summarizes the health of the whole system."""
 
-from __future__ import annotations
-
 from celeriac.deploy.grafana.dashboards import SELECT, PanelRow, build_dashboard
 from celeriac.deploy.grafana.panels import (
     BAD_ABOVE_ZERO,

@@ -1,7 +1,5 @@
 """Builders for Grafana's stat, time series, heatmap and table panels."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

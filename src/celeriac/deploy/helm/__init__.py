@@ -5,8 +5,6 @@ Each environment of the plan gets a `values-NAME.yaml`. The templates are genera
 renderer, so installing the chart with its default values produces the same objects.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Conversion of objects to Helm templates: values become placeholders, which become expressions after serializing."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The values of the Helm chart, and their JSON Schema."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, get_args
 

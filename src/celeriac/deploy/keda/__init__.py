@@ -4,8 +4,6 @@ If the scaler needs credentials, a TriggerAuthentication refers to them in the p
 unavailable, KEDA keeps the running pods.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

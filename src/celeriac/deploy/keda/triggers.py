@@ -8,8 +8,6 @@ The scalers are:
 - "postgresql" counts the ready, due and reserved messages with one query.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@
 referenced by name. An autoscaled pool's Deployment has no `replicas` field, because the autoscaler manages it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (

@@ -1,7 +1,5 @@
 """Names, labels and environment variables that all Kubernetes objects of a plan share."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The Kubernetes objects for each service, and the objects that all services share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

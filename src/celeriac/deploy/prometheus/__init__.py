@@ -4,8 +4,6 @@ The modules `queues`, `tasks` and `workers` each define a group of rules. Every 
 fires and in which it does not.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celeriac.deploy.kubernetes.objects import (

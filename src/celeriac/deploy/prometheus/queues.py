@@ -1,7 +1,5 @@
 """Prometheus rules for the broker and its queues."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial

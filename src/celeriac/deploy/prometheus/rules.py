@@ -1,7 +1,5 @@
 """Building blocks for Prometheus rules and their promtool tests."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping

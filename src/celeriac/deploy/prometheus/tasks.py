@@ -1,7 +1,5 @@
 """Prometheus rules for failing and stuck tasks, and for dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Prometheus rules for workers, pools and schedules."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from celeriac.deploy.prometheus.queues import MESSAGES

@@ -3,8 +3,6 @@
 It compares arguments as the history has them: as text, which may be shortened, and in which strings may be masked.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

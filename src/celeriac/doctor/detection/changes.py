@@ -1,7 +1,5 @@
 """Runs the detector on the records, and looks up the runs that explain its changes."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -8,8 +8,6 @@ A busy pool falls behind after a change that is too small to report by itself. S
 looks for what has changed in the number of workers, the number of calls and their run time.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import deque

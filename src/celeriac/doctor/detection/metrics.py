@@ -3,8 +3,6 @@
 A difference must be both large and unlikely to be chance. Scores are on the scale of a chi-squared statistic.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 The detector compares intervals, so it needs further traffic to see the end of a change. The runs show that end at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Findings are written as clauses that are joined by semicolons. Here they become sentences, with their code marked.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 

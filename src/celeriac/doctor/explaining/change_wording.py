@@ -1,7 +1,5 @@
 """Puts a change and its evidence into words, with the action that fits it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from statistics import median

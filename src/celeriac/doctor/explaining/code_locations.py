@@ -1,7 +1,5 @@
 """Where in the application's code a call has failed or is waiting."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Common kinds of errors, which are recognized by their text, and the first thing to do about each."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

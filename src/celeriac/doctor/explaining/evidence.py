@@ -5,8 +5,6 @@ Each source is limited to the calls, queues and workers of the incident. Evidenc
 more specific than the finding, it changes the fix. An event that only happened at about the same time never does.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress

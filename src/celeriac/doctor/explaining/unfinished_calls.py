@@ -1,7 +1,5 @@
 """What has become of the calls that workers received but did not run to an end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

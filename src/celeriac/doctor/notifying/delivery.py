@@ -1,7 +1,5 @@
 """The messages, and how they reach a webhook or one of Apprise's services."""
 
-from __future__ import annotations
-
 import base64
 import math
 import re

@@ -1,7 +1,5 @@
 """The notifier's check: run the rules, update the recorded incidents, and send their messages."""
 
-from __future__ import annotations
-
 import copy
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Sends messages through Apprise, so that an alert which a message opens can be closed by a later one."""
 
-from __future__ import annotations
-
 import logging
 from importlib import import_module
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Follows incidents from one check to the next, and decides when they open and end. This does no I/O."""
 
-from __future__ import annotations
-
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The errors of the calls that have stopped ordered keys."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from celeriac.flow.ordered.ordering import HeldKeys

@@ -1,7 +1,5 @@
 """What the workers of each queue owe: tasks that are due and have not started, and the calls in their way."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

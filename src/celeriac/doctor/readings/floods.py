@@ -1,7 +1,5 @@
 """Finds out whether one tenant or one task accounts for most of a queue's backlog."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Readings from this host: disk space, worker memory and running beat processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

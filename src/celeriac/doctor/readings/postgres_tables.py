@@ -1,7 +1,5 @@
 """Problems with Celeriac's PostgreSQL tables: other roles that can read them, and a second set of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 

@@ -1,7 +1,5 @@
 """Readings from servers and workers: clocks, connections, queue arguments and registered tasks."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Detection of queues that make no progress although they have ready tasks and idle workers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Detection of tasks that have been running for far longer than usual, and of the schedules that they hold up."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Readings from the workers: their vitals, and the offsets of their clocks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

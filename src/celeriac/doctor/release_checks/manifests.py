@@ -1,7 +1,5 @@
 """Compares the manifests of two releases, to find the calls of the old one that the new one would refuse."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase

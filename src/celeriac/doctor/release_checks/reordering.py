@@ -1,7 +1,5 @@
 """Finds the changes to a plan after which new `ordered` calls would not wait for the earlier ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compares stored task calls with the code of an app."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches

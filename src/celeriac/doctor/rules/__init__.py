@@ -1,7 +1,5 @@
 """The rules, grouped by subject. Each rule is a function, and its docstring appears in the reference."""
 
-from __future__ import annotations
-
 from celeriac.doctor.finding import DoctorRule
 from celeriac.doctor.rules import (
     broker,

@@ -1,7 +1,5 @@
 """The rule that reports the detector's changes, after checking them against the plan and the broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Rules for the plan and its app."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Rules for running tasks: those that are stuck, that leak memory, or that had to start again."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """Rules for the schedules and for the beat processes that send them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 

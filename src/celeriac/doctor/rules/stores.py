@@ -1,7 +1,5 @@
 """Rules for the stores other than the broker, and for clocks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

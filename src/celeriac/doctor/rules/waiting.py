@@ -1,7 +1,5 @@
 """Rules for tasks that are not moving: dead letters, and blocked and staged tasks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

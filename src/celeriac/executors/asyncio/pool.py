@@ -1,7 +1,5 @@
 """The Celery pool of the asyncio executor."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import threading

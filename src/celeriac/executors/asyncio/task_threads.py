@@ -4,8 +4,6 @@ A signal handler, a base class or a decorator can keep a tenant in a `threading.
 in one. As on the `threads` executor, the thread of such a task runs the tracer and each step of the coroutine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

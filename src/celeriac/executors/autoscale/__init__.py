@@ -4,8 +4,6 @@
 workers of a pool. benchmarks/README.md compares it with other algorithms.
 """
 
-from __future__ import annotations
-
 from celeriac.executors.autoscale.controller import QueueSample, ScalingController
 from celeriac.executors.autoscale.decision import ScalingBounds, ScalingDecision
 

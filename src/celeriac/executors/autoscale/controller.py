@@ -1,7 +1,5 @@
 """The stateful part of autoscaling, which turns successive queue measurements into decisions."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ To avoid flapping, the size grows above a utilization of 0.8 and shrinks only be
 five `max_wait`. One `max_wait` must pass before a change of direction, and between two reductions.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The work of a slot's process: build a consumer, and run its tasks until stopped."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

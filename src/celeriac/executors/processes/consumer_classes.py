@@ -1,7 +1,5 @@
 """Subclasses of the application's consumer class, one for the parent process and one for the slots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any

@@ -4,8 +4,6 @@ A slot batches the results of short tasks, and may be killed during a later task
 is left in the journal, so that the finished tasks do not run again. It never reads the journal of a living process.
 """
 
-from __future__ import annotations
-
 import pickle
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The parent passes messages on without decoding them, and acknowledges them when 
 It asks the broker for one message for each free slot, and for more only while they would not have to wait.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Celery puts every task with an `eta` into its timer and raises the prefetch coun
 due tasks faster than it runs them, while other slots are idle.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -4,8 +4,6 @@ A slot copies each message to shared memory before it runs the task. The parent 
 a running task whatever the task is doing. A `Dispatcher` passes messages to the slots in the same form.
 """
 
-from __future__ import annotations
-
 import pickle
 from typing import TYPE_CHECKING, Any
 

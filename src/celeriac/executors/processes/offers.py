@@ -1,7 +1,5 @@
 """The order in which a worker's messages reach its slots."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import count, islice

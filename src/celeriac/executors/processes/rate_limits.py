@@ -1,7 +1,5 @@
 """Celery's `rate_limit`, which applies to a whole worker and is therefore shared by its slots."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -3,8 +3,6 @@
 The parent creates them before forking. Only this worker's own processes can reach them, so they may hold pickles.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

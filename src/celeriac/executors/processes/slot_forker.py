@@ -1,7 +1,5 @@
 """Forking a slot's process, and closing the resources that it must not inherit."""
 
-from __future__ import annotations
-
 import gc
 import resource
 from collections.abc import Iterable

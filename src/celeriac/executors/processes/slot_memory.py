@@ -1,7 +1,5 @@
 """Memory shared between a slot and its parent, with the running task, termination requests, health and counters."""
 
-from __future__ import annotations
-
 import mmap
 import struct
 import time

@@ -10,8 +10,6 @@ the socket itself, each message would wake all of them.
 Only this worker's own processes can reach the socket, so it may carry pickles.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

@@ -1,7 +1,5 @@
 """Runs the sweeper in every worker."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any

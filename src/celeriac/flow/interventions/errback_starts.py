@@ -5,8 +5,6 @@ document. If the errback starts first, the replay is held back until it has ende
 errback, and its worker revokes it. Every function raises `CoordinationError` during an outage.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import timedelta

@@ -4,8 +4,6 @@ The new store gets a marker for each copy, so that a repeated move does not undo
 A move in the opposite direction reads the same markers, and removes the originals of copies that have been changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from celeriac.coordination.documents import overwrite_document

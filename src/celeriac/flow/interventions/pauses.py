@@ -4,8 +4,6 @@ A background loop reads the pauses, and the worker's own loop cancels and restor
 has already received still run. An idle worker rarely reads them, because changes are announced by remote control.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A claim describes only a task that is pending. A call from the outbox can reach 
 while a newer call without a claim is on its way. One document for each claim records both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Recognizes the calls that always run, although an equal call exists, because a workflow needs their own run."""
 
-from __future__ import annotations
-
 from celeriac.internals.celery import current_task
 from celeriac.system.running_tasks import RUNNING
 

@@ -1,7 +1,5 @@
 """What `ordered` keys are waiting for: dead letters, delayed calls, and calls that have yet to reach a worker."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Finds a task that is parked at a permit which cannot become free until that task has run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Shared memory in which a worker's pool processes list their permits for the main process."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

@@ -4,8 +4,6 @@ A pool process only acquires and releases. The worker's main process renews its 
 GIL would stop a thread in the same process from doing so.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

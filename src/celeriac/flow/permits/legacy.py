@@ -1,7 +1,5 @@
 """Support for tasks that were parked before 0.1.0, which have no group label."""
 
-from __future__ import annotations
-
 from celeriac.coordination.permits import ParkedMessage
 from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames
 from celeriac.flow.messages import decode_stored_message

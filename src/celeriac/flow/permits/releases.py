@@ -3,8 +3,6 @@
 A release names its run, so one that is repeated or arrives late cannot free the permit of another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial

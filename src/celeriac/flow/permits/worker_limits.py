@@ -3,8 +3,6 @@
 Workers share one document, which maps each declaration to its expiry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple

@@ -7,8 +7,6 @@ see `direct`.
 This module has the order of the steps, and the claims of unique calls. `senders` has the other parts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 This only saves a delivery for each call. Workers enforce the rate, and reserve a start for any call that has none.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Counts blocked tasks against their queue's `max_length`, because the broker cannot see them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 

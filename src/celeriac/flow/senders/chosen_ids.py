@@ -5,8 +5,6 @@ left, and marks the message. The time in that mark lets its result replace the s
 after the send. The mark also names the id's revocation, if there is one, so that no clocks have to be compared.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

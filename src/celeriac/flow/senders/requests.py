@@ -1,7 +1,5 @@
 """A sender's requests to the coordination store, which count against the deadline of its send."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Circuit breakers that all workers share. A breaker counts failures, opens, and later allows one probe call."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

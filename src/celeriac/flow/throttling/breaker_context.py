@@ -1,7 +1,5 @@
 """`celeriac.breaker`, a circuit breaker around a block of code or a function."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -4,8 +4,6 @@ It is spread over a fixed number of documents. One request reads them all, and e
 breakers are open. Reports and the sweeper read it. Whether a call is admitted depends on the breaker's own state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta

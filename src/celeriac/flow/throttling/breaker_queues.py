@@ -8,8 +8,6 @@ A released call may never probe, because it is paused, its queue has no worker, 
 task. If no probe starts for a minute, all calls are released. Those that the breaker still refuses are parked again.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from celeriac.coordination.permits import MAX_HANDOFFS, UNLIMITED, ParkedMessage

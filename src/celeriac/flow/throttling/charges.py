@@ -1,7 +1,5 @@
 """The charges of a running task, and its public functions: `correct_cost` and `pause_limit`."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

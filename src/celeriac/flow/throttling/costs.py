@@ -1,7 +1,5 @@
 """What a call costs under each of its named rates."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from decimal import Decimal

@@ -3,8 +3,6 @@
 The call's message has the same fact, but some brokers cannot show a delayed message. Only reports read these notes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta

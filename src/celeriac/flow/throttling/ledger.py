@@ -5,8 +5,6 @@ whole window. A ledger is one document instead, so all its rates are charged tog
 because costs are summed in slices of time, and all but the next `LINE_LENGTH` tasks are parked in a permit queue.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta

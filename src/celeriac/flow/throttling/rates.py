@@ -1,7 +1,5 @@
 """Rate limits, which bound how often a task starts across all workers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from datetime import timedelta

@@ -4,8 +4,6 @@ Nothing is recorded until a task of the plan has been sent with `after=`. From t
 records its outcome before it is acknowledged. Other outcomes are recorded in background batches, if they are awaited.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -4,8 +4,6 @@ A shape is None for data that needs none, and otherwise a list that starts with 
 data classes and models without calling their constructors or validators, which have already seen the data.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -40,7 +38,7 @@ def find_class(reference: str) -> type | None:
         found: object = sys.modules.get(module) or import_module(module)
         for name in path.split("."):
             found = getattr(found, name)
-    except (ImportError, AttributeError, ValueError, TypeError):
+    except ImportError, AttributeError, ValueError, TypeError:
         return None
     return found if isinstance(found, type) else None
 

@@ -1,7 +1,5 @@
 """Registers Celeriac's models with the Django admin, which discovers this module automatically."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from celeriac.integrations.django.letter_admin import DeadLetterAdmin

@@ -1,7 +1,5 @@
 """Shared parts of the admin pages: read-only lists, a time filter, links and safe rendering of text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any

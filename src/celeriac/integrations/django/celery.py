@@ -1,7 +1,5 @@
 """The Celery app for `celeriac` and `celery -A` in a Django project that has no celery.py of its own."""
 
-from __future__ import annotations
-
 import django
 from django.apps import apps
 

@@ -3,8 +3,6 @@
 The backport is always used if it is in INSTALLED_APPS.
 """
 
-from __future__ import annotations
-
 import django
 from django.conf import settings
 

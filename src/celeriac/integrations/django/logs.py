@@ -1,7 +1,5 @@
 """Applies the plan's logging settings to the web process, through Django's LOGGING_CONFIG."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 

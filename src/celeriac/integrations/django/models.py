@@ -4,8 +4,6 @@ Dead letters and task runs are stored in Celeriac's own database and read throug
 outbox has a table in Django's database.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

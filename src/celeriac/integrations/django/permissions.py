@@ -1,7 +1,5 @@
 """Maps a Django user's permissions to Celeriac's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celeriac.control.access.privacy import PrivacyRules

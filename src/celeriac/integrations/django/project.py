@@ -1,7 +1,5 @@
 """Finds a Django project's plan and Celery app, and reports plan problems as system checks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextvars import ContextVar

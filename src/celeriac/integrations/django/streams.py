@@ -1,7 +1,5 @@
 """A task's stream as a Django response."""
 
-from __future__ import annotations
-
 from celery import Celery
 from django.core.handlers.asgi import ASGIRequest
 from django.http import HttpRequest, StreamingHttpResponse

@@ -3,8 +3,6 @@
 The export is lazy, because Celery's autodiscovery imports this module even if django-tasks is not installed.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celeriac.errors import IntegrationError

@@ -4,8 +4,6 @@ The process that runs a task counts its outcome. If that process is killed, the 
 the dead letter, so no outcome is counted twice.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Mapping
@@ -165,7 +163,7 @@ def _later_of_send_time_and_eta(request: Any) -> float | None:
         if not isinstance(eta, datetime):
             return float(sent)
         return max(float(sent), (eta if eta.tzinfo else eta.replace(tzinfo=UTC)).timestamp())
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return float(sent)
 
 

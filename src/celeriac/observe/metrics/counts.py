@@ -10,8 +10,6 @@ values (32 bits each), the key as UTF-8 JSON (["family", "label value", …], pa
 floats. The header is updated after an entry is complete, so readers never see part of one.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
 """Builds the Prometheus metric families for a scrape, from the counters of all processes and from live readings."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from importlib.metadata import version

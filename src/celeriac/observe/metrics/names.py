@@ -4,8 +4,6 @@ Names follow Prometheus's conventions: they use base units, and counters get the
 exposed. The `celery_…` metrics have the names that Celery tutorials use, and are derived from the same counters.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

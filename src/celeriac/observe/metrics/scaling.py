@@ -1,7 +1,5 @@
 """The number of workers that each pool could use now, for an external autoscaler."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol
 

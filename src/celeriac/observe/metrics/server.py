@@ -1,7 +1,5 @@
 """The HTTP server for metrics and health checks. One process per host runs it."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import socket

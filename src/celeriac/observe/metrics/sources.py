@@ -1,7 +1,5 @@
 """The sources of live readings for a scrape. Each read has a deadline, so a hung broker cannot block the scrape."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

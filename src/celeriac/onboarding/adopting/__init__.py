@@ -4,8 +4,6 @@ The app is imported in a subprocess, with the same modules as in a worker. Its s
 schedules are then compared with and without the plan.
 """
 
-from __future__ import annotations
-
 from celeriac.onboarding.adopting.adoption import AdoptionResult, adopt_project
 
 __all__ = ["AdoptionResult", "adopt_project"]

@@ -1,7 +1,5 @@
 """Finds the statement of a project that constructs a Celery app, by watching the app's import."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sysconfig
@@ -99,7 +97,7 @@ def _read_assignment(call: _Call, app: Celery) -> Construction | None:
     try:
         source = Path(code.co_filename).read_bytes()
         tree = ast.parse(source)
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return None
     for statement, following in _find_assignments_at(tree, call.line):
         targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]

@@ -1,7 +1,5 @@
 """The commands in Compose files, Kubernetes manifests and Dockerfiles, with the settings of their containers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Translation of `dagster-celery worker start` into the `celery worker` command that it runs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Comparison of a project's worker commands and supervisor files with the plan that replaces them."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Static discovery of a project's Celery app and worker commands. No project code is imported."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re
@@ -574,7 +572,7 @@ def _parse_python_modules_containing(folder: Path, *, containing: str) -> Iterat
         if containing in text.lower():
             try:
                 yield path, ast.parse(text.removeprefix("\ufeff"))
-            except (SyntaxError, ValueError):
+            except SyntaxError, ValueError:
                 continue
 
 

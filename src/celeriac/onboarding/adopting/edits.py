@@ -1,7 +1,5 @@
 """Where to add the statement that applies the plan in an application's own processes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from celeriac.onboarding.adopting import dagster

@@ -1,7 +1,5 @@
 """Which of a project's files start processes, and in which of their fields."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
@@ -259,7 +257,7 @@ def _read_fields(path: Path, text: str) -> Iterator[ServiceCommand]:
         return
     try:
         values = list(_walk(_parse_document(path, text), ()))
-    except (YAMLError, ValueError, RecursionError):
+    except YAMLError, ValueError, RecursionError:
         return
     position = 0
     for key, value in values:

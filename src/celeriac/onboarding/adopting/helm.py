@@ -1,7 +1,5 @@
 """Helm's templates as plain manifests. Their values are not known, so each becomes a variable."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

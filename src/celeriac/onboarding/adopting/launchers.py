@@ -1,7 +1,5 @@
 """What to report if the app is an installed package, or if a launcher starts it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from celeriac.onboarding.adopting.comparison import ConfigDifference

@@ -1,7 +1,5 @@
 """Expansion of `celery multi` into the worker commands that it would start."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -42,7 +40,7 @@ def expand_multi_command(words: Sequence[str]) -> list[MultiNode]:
         variables = [value for value in options.values if value.startswith("$")]
         options.values = [value for value in options.values if value not in variables] or variables[:1]
         nodes = [_describe_node(*node) for node in parser.parse(options)]
-    except (KeyError, ValueError, IndexError):
+    except KeyError, ValueError, IndexError:
         return []
     groups: dict[tuple[str, ...], list[str]] = {}
     for node in nodes:

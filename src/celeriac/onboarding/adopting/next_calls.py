@@ -1,7 +1,5 @@
 """Compares the next call of each schedule under Celery's scheduler and under Celeriac's. Nothing is sent or saved."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import replace
@@ -89,7 +87,7 @@ def _find_stock_call(app: Celery, declared: DeclaredSchedule, row: Any) -> _Call
         row.save = lambda: None  # Its entry disables an invalid or finished row.
         try:
             entry = import_module("django_celery_beat.schedulers").ModelEntry(row, app=app)
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             return None
         expires_at = row.expires and row.expires.timestamp()
     elif declared.name in app.conf.beat_schedule:

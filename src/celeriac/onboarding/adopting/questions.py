@@ -1,7 +1,5 @@
 """What a project's files leave open about its workers. `adopt` asks the user instead of guessing."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import combinations
 from pathlib import Path

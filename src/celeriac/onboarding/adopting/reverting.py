@@ -1,7 +1,5 @@
 """Preparation of a broker for the return to stock Celery workers."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from celeriac.errors import AdoptError

@@ -1,7 +1,5 @@
 """The result of `next_calls`, which a snapshot holds without importing Celery."""
 
-from __future__ import annotations
-
 import msgspec
 
 

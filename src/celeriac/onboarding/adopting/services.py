@@ -1,7 +1,5 @@
 """The commands in systemd units and supervisord files, with the variables that those programs would expand."""
 
-from __future__ import annotations
-
 import configparser
 import math
 import os

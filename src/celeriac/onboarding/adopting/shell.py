@@ -1,7 +1,5 @@
 """Extraction of `celery` commands from text in the shell's syntax."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Sequence

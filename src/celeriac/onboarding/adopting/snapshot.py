@@ -3,8 +3,6 @@
 `main` receives a file descriptor and a `SnapshotRequest` as JSON, and writes the snapshot to that descriptor as JSON.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys
@@ -425,7 +423,7 @@ def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
 def _keys_of_config_layer(layer: Any) -> list[Any]:
     try:
         return list(layer)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         return []
 
 

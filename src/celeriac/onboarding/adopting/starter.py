@@ -1,7 +1,5 @@
 """The minimal plan that `celeriac init` writes for a directory without a Celery app."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

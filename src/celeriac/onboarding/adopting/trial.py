@@ -1,7 +1,5 @@
 """Applies the edits that `celeriac adopt` recommends, in memory only."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

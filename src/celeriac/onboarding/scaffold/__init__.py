@@ -8,8 +8,6 @@ The options and each file's digest are saved in `.copier-answers.yml`, which cop
 `update_project_from_template` uses the digests to detect files that the user has changed.
 """
 
-from __future__ import annotations
-
 from celeriac.onboarding.scaffold.answers import TEMPLATES, TemplateOptions, default_celeriac_requirement
 from celeriac.onboarding.scaffold.files import (
     FileChange,

@@ -1,7 +1,5 @@
 """The inputs of a generated project: its template, its broker, and the options saved in `.copier-answers.yml`."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -109,7 +107,7 @@ def unedited_project_files(folder: Path, paths: Iterable[str]) -> set[str]:
         _, digests = read_copier_answers_file(folder)
         existing = [path for path in paths if (folder / path).is_file()]
         return {path for path in existing if git_blob_id((folder / path).read_bytes()) == digests.get(path)}
-    except (ScaffoldError, OSError):
+    except ScaffoldError, OSError:
         return set()
 
 

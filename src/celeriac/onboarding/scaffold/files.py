@@ -1,7 +1,5 @@
 """Rendering a project's files, writing them to an empty directory, and updating them to a later version."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -5,8 +5,6 @@ with real workers, and verifies the outcome in the broker and the task history. 
 starts are stopped when it ends.
 """
 
-from __future__ import annotations
-
 from celeriac.onboarding.tutorial.processes import install_exit_signal_handlers
 from celeriac.onboarding.tutorial.projects import existing_project_session, sample_project_session
 from celeriac.onboarding.tutorial.roles import ROLES, TaskCall, parse_tutorial_task_settings

@@ -1,7 +1,5 @@
 """The tutorial's queries for queue lengths, recorded runs and results."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from celery import Celery

@@ -1,7 +1,5 @@
 """Management of the tutorial's subprocesses, which are stopped however the tutorial exits."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Setup of the project that the tutorial runs on: the bundled sample, or the user's own project."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import statistics

@@ -1,7 +1,5 @@
 """Selects the project's tasks that the tutorial uses for each demonstration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

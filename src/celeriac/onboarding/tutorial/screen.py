@@ -1,7 +1,5 @@
 """The tutorial's terminal output and prompts."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The state of one tutorial run, and the actions and checks that its steps use."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The tutorial's steps, in order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Validation of the URLs of the broker, the result backend and the databases."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """Validation of names, task globs and import paths."""
 
-from __future__ import annotations
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.system.patterns import LazyPattern

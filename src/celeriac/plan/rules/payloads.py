@@ -1,7 +1,5 @@
 """Validation of the payload store's location."""
 
-from __future__ import annotations
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import ProblemReport
 from celeriac.system.patterns import LazyPattern

@@ -1,7 +1,5 @@
 """The plan rule for tasks of different priorities that share a rate. A priority does not make room under a rate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple

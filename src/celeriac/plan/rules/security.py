@@ -1,7 +1,5 @@
 """Validation of encryption keys and authorized senders."""
 
-from __future__ import annotations
-
 from celeriac.plan.model import Plan
 from celeriac.plan.report import PlanPath, ProblemReport, truncate_text
 from celeriac.redaction import shell_quote

@@ -6,8 +6,6 @@ validates plans from files and from Python in the same way.
 The docstrings are the source of the plan reference and the JSON Schema. A `name: text` line describes a field.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated, NamedTuple
 

@@ -1,7 +1,5 @@
 """The plan's `[deploy]` table."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

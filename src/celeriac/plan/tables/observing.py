@@ -1,7 +1,5 @@
 """Plan tables for observability: the console, metrics, alerts, logs, Flower, tracing and Sentry."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated, Literal
 

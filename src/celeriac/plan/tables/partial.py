@@ -1,7 +1,5 @@
 """Tables that remember which of their settings were written, so that the others can be inherited."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, ClassVar, Self
 

@@ -1,7 +1,5 @@
 """The plan table for values that are stored by reference."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Plan tables for queues and worker pools."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Plan tables for payload encryption and message signing."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

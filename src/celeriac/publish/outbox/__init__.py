@@ -14,8 +14,6 @@ Alternatives that were rejected:
 - LISTEN and NOTIFY do not pass through poolers, and the committing process already knows about the commit.
 """
 
-from __future__ import annotations
-
 from celeriac.publish.outbox.context_manager import outbox
 from celeriac.publish.outbox.table import outbox_table
 

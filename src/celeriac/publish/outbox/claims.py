@@ -5,8 +5,6 @@ all of a pooler's connections and wait for each other. A claim is stored in the 
 migration of the application's table, and earlier releases skip the row. It expires on the server's clock.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Opening the outbox's database, from a URL or from Django's settings."""
 
-from __future__ import annotations
-
 import importlib.util
 import sqlite3
 from collections.abc import Callable

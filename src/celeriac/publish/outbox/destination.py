@@ -1,7 +1,5 @@
 """Selection of the table that a caller writes to, which must be the one that the relays read."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, MutableMapping, Sequence

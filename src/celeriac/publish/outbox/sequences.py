@@ -4,8 +4,6 @@ Each relay claims the rows that no other holds. If one had claimed an account's 
 second could take the account's turn first. So a row waits while the table has an earlier row of the same sequence.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The outbox table, which is stored in the application's own database."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

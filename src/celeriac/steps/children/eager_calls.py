@@ -3,8 +3,6 @@
 Celery's own `apply().get()` hides an exception that it cannot pickle, and depends on a flag that all threads share.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

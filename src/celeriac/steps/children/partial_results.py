@@ -1,7 +1,5 @@
 """The stored result of a `call` that returns its children's exceptions beside their values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

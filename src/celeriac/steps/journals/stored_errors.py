@@ -1,7 +1,5 @@
 """The stored form of an exception, from which a later run raises one that the same `except` clause catches."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Most brokers can deliver a delayed message early. On the others, such a retry wa
 sleep does.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from typing import Any, Protocol, runtime_checkable

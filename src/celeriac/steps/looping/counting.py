@@ -4,8 +4,6 @@ A run that is killed or fails has finished items after its last checkpoint, whic
 loop handles items, it therefore stores a *horizon*: a key that it has read, and what its count will be at that key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

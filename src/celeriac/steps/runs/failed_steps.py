@@ -8,8 +8,6 @@ Steps that run side by side raise their stored failures in the order in which th
 new one, because `gather` passes on only the first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

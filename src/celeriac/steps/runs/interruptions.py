@@ -1,7 +1,5 @@
 """Checkpoints, and the exceptions with which a task stops at one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import NamedTuple

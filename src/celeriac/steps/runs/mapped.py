@@ -1,7 +1,5 @@
 """The steps and the output of the items of a map, whose later runs skip the items that have finished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -6,8 +6,6 @@ its values by *place*, which is a scope together with the step that precedes the
 many in each place. Unlike a single position, that also works for steps that write at the same time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

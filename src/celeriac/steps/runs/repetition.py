@@ -3,8 +3,6 @@
 Nothing can tell whether those lines have a side effect, so this never fails a task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import NamedTuple

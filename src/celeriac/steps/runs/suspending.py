@@ -1,7 +1,5 @@
 """Turns the waits of a run into one suspension."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

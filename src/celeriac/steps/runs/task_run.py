@@ -1,7 +1,5 @@
 """What steps need to know about a task's run and its message."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

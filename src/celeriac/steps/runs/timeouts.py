@@ -4,8 +4,6 @@ A failure is stored for good only once another step follows it, and an operator'
 has an entry of its own, which only a replay removes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from celeriac.flow.identity import digest_of_arguments

@@ -1,7 +1,5 @@
 """Detects open database transactions, whose rollback would undo work that a checkpoint has recorded as done."""
 
-from __future__ import annotations
-
 import re
 import sys
 import threading

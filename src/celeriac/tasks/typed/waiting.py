@@ -1,7 +1,5 @@
 """Waiting for a result in an event loop, without holding a thread for the duration of the wait."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Read-only inspection of the PostgreSQL broker. It never creates the tables."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

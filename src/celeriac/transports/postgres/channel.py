@@ -1,7 +1,5 @@
 """The kombu channel of the PostgreSQL broker: consuming and acknowledging."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any

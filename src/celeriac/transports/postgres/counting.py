@@ -3,8 +3,6 @@
 A maintained counter would add a contended write to every send and every acknowledgement.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

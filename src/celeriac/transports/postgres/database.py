@@ -1,7 +1,5 @@
 """Statements on the broker's database, and the creation of its tables on first use."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Listing, cancelling and rescheduling individual messages."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Translation of psycopg's exceptions into coded errors. Importing this module reports a missing psycopg."""
 
-from __future__ import annotations
-
 import importlib.util
 
 from celeriac.connections.postgres import is_out_of_connections

@@ -1,7 +1,5 @@
 """The PostgreSQL broker's lease: one row per consumer, which expires on the server's clock."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

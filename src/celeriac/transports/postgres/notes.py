@@ -4,8 +4,6 @@ A note is an exchange without bindings, whose type is the value. A new table wou
 role may run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

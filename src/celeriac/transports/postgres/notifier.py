@@ -7,8 +7,6 @@ last notification notifies again, because it probably waits for this task too. A
 notification. Consumers then fetch larger batches at intervals, and the sender notifies less often.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

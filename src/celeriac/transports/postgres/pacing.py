@@ -1,7 +1,5 @@
 """When a consumer queries the server. Times are those of the monotonic clock."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Sends in which a message has a `TransactionGate`: one transaction queues it if its limits have room, or parks it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The publishing side of a PostgreSQL channel: queues, exchanges and bindings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """Readings from the server of a PostgreSQL broker. They need no special privilege and create nothing."""
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 
 import msgspec

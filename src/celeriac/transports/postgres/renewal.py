@@ -5,8 +5,6 @@ consumer's. A punctual renewal therefore updates its row by address. `celeriac_r
 and when a survey of the leases has found an expired one.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ this one's, which would put restored messages behind all later ones. Such a row 
 later than the transaction that wrote it.
 """
 
-from __future__ import annotations
-
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.schema import NOW
 

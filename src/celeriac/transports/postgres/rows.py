@@ -1,7 +1,5 @@
 """Conversion between messages and the values that PostgreSQL stores."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

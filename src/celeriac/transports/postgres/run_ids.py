@@ -1,7 +1,5 @@
 """The `RunIdStore` of the PostgreSQL broker. A run id is a receipt, whose key starts with a hash of the task id."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The broker's SQL for other programs to run: migrations, autoscalers and the application's transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from importlib.resources import files
 from typing import Any

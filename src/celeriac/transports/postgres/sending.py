@@ -1,7 +1,5 @@
 """Publishing to PostgreSQL. Each send is one atomic statement, and is stored once however often it is retried."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

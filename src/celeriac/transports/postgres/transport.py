@@ -1,7 +1,5 @@
 """The kombu transport of the PostgreSQL broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from importlib.metadata import version
 from typing import Any

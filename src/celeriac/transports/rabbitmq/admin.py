@@ -1,7 +1,5 @@
 """Queue statistics from RabbitMQ."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from http.client import HTTPException
@@ -82,7 +80,7 @@ class RabbitMQAdmin(CountOnlyBrokerAdmin):
             return None
         try:
             return request(api, *arguments)
-        except (OSError, HTTPException, ValueError, LookupError):
+        except OSError, HTTPException, ValueError, LookupError:
             self._api_retry_at = time.monotonic() + _API_BACKOFF_S
             return None
 

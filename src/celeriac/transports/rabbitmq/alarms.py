@@ -5,8 +5,6 @@ retry on a new connection would therefore add a duplicate. Instead, each process
 open, and publishes nothing to that server until RabbitMQ unblocks the connection.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import Any

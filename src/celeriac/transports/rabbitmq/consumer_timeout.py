@@ -5,8 +5,6 @@ since 3.12 for a queue. The queue argument is not used: it would cap an operator
 exists, and after an upgrade to 4.3, RabbitMQ would reject every stock client that declares the queue without it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from datetime import timedelta

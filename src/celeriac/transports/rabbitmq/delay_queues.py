@@ -11,8 +11,6 @@ long delay is split into stages that are shorter than the expiry period. The mes
 before its path can expire, even if no process is running.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import threading
@@ -118,7 +116,7 @@ def count_delayed_messages(channel: Any) -> int:
 def _has_delay_exchanges(channel: Any) -> bool:
     try:
         channel.exchange_declare(CELERY_DELAYED_DELIVERY_EXCHANGE, "topic", passive=True)
-    except (NotFound, AccessRefused):
+    except NotFound, AccessRefused:
         return False
     return True
 

@@ -3,8 +3,6 @@
 Every function raises `OSError` or `ValueError` if the API is unavailable.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import re

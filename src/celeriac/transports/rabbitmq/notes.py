@@ -4,8 +4,6 @@ Unlike a message, an exchange is on every node, is not hidden while another clie
 an alarm. AMQP reveals the argument only in its refusal of a different one, so a value must fit in that text.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading the transport options that state settings of the server, which AMQP does not reveal."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

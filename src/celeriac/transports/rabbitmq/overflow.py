@@ -1,7 +1,5 @@
 """The route on which a message of accepted work waits at RabbitMQ until its full queue has room."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Only administrators can read permissions from the management API. Over AMQP, Rab
 request's other arguments, so a request that can have no effect still reveals whether it is allowed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any

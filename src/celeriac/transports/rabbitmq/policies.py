@@ -5,8 +5,6 @@ The delay queues and the dead-letter queue are not even declared until they are 
 and merges the policies itself, by RabbitMQ's rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 

@@ -5,8 +5,6 @@ queue. A copy with the next higher priority stays ahead of its equals, and behin
 records the priority that its task sees.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Readings from RabbitMQ: its alarms, its policies and the user's permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

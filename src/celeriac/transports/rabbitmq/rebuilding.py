@@ -1,7 +1,5 @@
 """The `QueueRebuilder` for RabbitMQ, where a queue's type, length limit and priorities cannot be changed in place."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

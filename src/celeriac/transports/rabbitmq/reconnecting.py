@@ -1,7 +1,5 @@
 """Opening connections without stalling the worker's event loop."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """The `RunIdStore` of RabbitMQ: a queue that is named after the task, with one message for each run id."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """The warnings about RabbitMQ's settings that a worker logs when it starts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from http.client import HTTPException
 

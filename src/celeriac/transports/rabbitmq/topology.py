@@ -1,7 +1,5 @@
 """Declaring queues, exchanges and bindings, and restoring them after a failure, one queue at a time."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator
@@ -313,7 +311,7 @@ class TopologyManager:
         """
         try:
             return self._declare_queue(queue, options)
-        except (ResourceLocked, NotFound):
+        except ResourceLocked, NotFound:
             self._substitutes[queue] = f"{os.urandom(4).hex()}.{queue}"
             emit("broker", "rabbitmq.queue_locked", queue=queue)
             return self._declare_queue(queue, options)

@@ -1,7 +1,5 @@
 """The kombu transport for RabbitMQ, which reconnects without interrupting the worker."""
 
-from __future__ import annotations
-
 import math
 import os
 import socket
@@ -121,7 +119,7 @@ def _frame_handler_ignoring_bad_properties(
     def on_frame(frame: Any) -> bool:
         try:
             return handle(frame)
-        except (UnicodeDecodeError, FrameSyntaxError, struct.error):
+        except UnicodeDecodeError, FrameSyntaxError, struct.error:
             frame_type, channel, payload = frame
             if frame_type != _HEADER_FRAME:
                 raise

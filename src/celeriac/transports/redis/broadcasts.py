@@ -1,7 +1,5 @@
 """Receiving broadcasts, such as remote control commands and events, over Redis pub/sub."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import deque

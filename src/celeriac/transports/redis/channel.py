@@ -1,7 +1,5 @@
 """The kombu channels of the Redis broker: consuming and acknowledging."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress

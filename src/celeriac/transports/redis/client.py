@@ -1,7 +1,5 @@
 """A minimal Redis client with one connection, timeouts and coded errors."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence

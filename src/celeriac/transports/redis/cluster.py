@@ -1,7 +1,5 @@
 """A Redis Cluster client, which routes each call to the master of its keys and follows slot migrations."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Generic, TypeVar

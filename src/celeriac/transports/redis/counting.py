@@ -1,7 +1,5 @@
 """Counts of the messages in Redis queues, at a cost that does not depend on their length."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Idempotent sends for kombu's own Redis transport."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cache
 from typing import Any

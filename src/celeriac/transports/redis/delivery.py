@@ -1,7 +1,5 @@
 """Fetching and requeueing messages on Redis."""
 
-from __future__ import annotations
-
 import binascii
 import hashlib
 import time

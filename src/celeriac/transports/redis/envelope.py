@@ -1,7 +1,5 @@
 """The encoding of messages in Redis lists, which is compatible with kombu's."""
 
-from __future__ import annotations
-
 import math
 from base64 import b64encode
 from collections.abc import Mapping
@@ -49,7 +47,7 @@ def encode_kombu_envelope(
     if is_all_plain:
         try:
             return msgspec.json.encode(envelope)
-        except (TypeError, ValueError, UnicodeError):
+        except TypeError, ValueError, UnicodeError:
             # Fall back to kombu's encoder, which has its own representation of other types.
             pass
     if isinstance(body, bytes):
@@ -73,7 +71,7 @@ def clamped_message_priority(message: Mapping[str, Any]) -> int:
     value = message["properties"].get("priority")
     try:
         return min(max(int(value), 0), 9) if value else 0
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return 0
 
 

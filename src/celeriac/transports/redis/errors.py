@@ -1,7 +1,5 @@
 """Conversion of redis-py's exceptions into coded broker errors."""
 
-from __future__ import annotations
-
 import importlib.util
 
 from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable

@@ -10,8 +10,6 @@ An expired id is never reused. The process registers under a new id, and acknowl
 effect.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

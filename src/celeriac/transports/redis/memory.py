@@ -1,7 +1,5 @@
 """Estimates what fills a Redis server, from the sizes of the queues and a sample of the other keys."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -11,8 +11,6 @@ any later change, and the reply reveals a message that has arrived in between. A
 - With NOLOOP, the server stops tracking a key after this connection changes it, for example by requeueing.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import ssl
@@ -119,7 +117,7 @@ class KeyChangeListener:
             while chunk := sock.recv(65536):
                 if len(chunk) < 65536:
                     return True
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return True
         except OSError:
             return False

@@ -1,7 +1,5 @@
 """Sends in which a message has a `Gate`: the send script queues it if its limits have room, and otherwise parks it."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from typing import Any

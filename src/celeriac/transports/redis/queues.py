@@ -1,7 +1,5 @@
 """The publishing side of a Redis channel: declaring queues and storing messages in kombu's layout."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Reads that cannot harm a Redis server: messages in bounded pages, and many small values in one request."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The `RunIdStore` of the Redis broker: one set for each task, beside the keys of its queue."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from celeriac.transports.driver import RUN_IDS_KEPT_S

@@ -1,7 +1,5 @@
 """Publishing to Redis. Each send is atomic, and is stored once however often it is retried."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ kombu stores each binding as its routing key, pattern and queue, joined by `sep`
 cannot read these bindings, and the bindings that it adds make the application's broadcasts and replies fail.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The memory, persistence, clock and latency of a Redis server."""
 
-from __future__ import annotations
-
 import re
 import time
 

@@ -4,8 +4,6 @@ A stock worker does not know the sets in which Celeriac keeps delayed tasks. And
 messages of one that was killed, so those of the last one would stay where they are.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import time
@@ -145,7 +143,7 @@ def _route_again(channel: Any, entry: bytes) -> tuple[list[str], str]:
         payload["headers"]["redelivered"] = True
         payload["properties"]["delivery_info"]["redelivered"] = True
         priority = int(payload["properties"].get("priority") or 0)
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return [], ""
     queues = [routing_key]
     if exchange:

@@ -1,7 +1,5 @@
 """The kombu transports of the Redis broker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from ssl import CERT_REQUIRED

@@ -1,7 +1,5 @@
 """Cancelling and editing individual ready or delayed messages."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Collection, Iterator, Sequence

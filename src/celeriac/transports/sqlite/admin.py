@@ -1,7 +1,5 @@
 """Read-only inspection of the SQLite broker."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ A consumer that fetches each message as it arrives makes three commits per task.
 write lock and the CPU, and slow it down so much that no batch ever forms.
 """
 
-from __future__ import annotations
-
 from celeriac.system.posix import IS_POSIX
 
 if IS_POSIX:

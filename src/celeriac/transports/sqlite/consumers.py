@@ -7,8 +7,6 @@ never reused, so acknowledgements under an expired one have no effect.
 The functions run inside the caller's transaction. Lease times are monotonic seconds of the current boot.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sqlite3
@@ -86,7 +84,7 @@ def read_running_message_ids(folder: Path, consumer: int) -> set[int]:
     try:
         content = own.read_bytes() if own is not None else path.read_bytes()
     # The page was deleted, or has just been closed.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
     whole = len(content) // _SLOT.size * _SLOT.size
     return {message for (message,) in _SLOT.iter_unpack(content[:whole]) if message}

@@ -4,8 +4,6 @@ Triggers maintain each queue's length. If it has few ready or few delayed messag
 follow from the length. Only a queue with many of both is divided by an estimate.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """The SQLite broker's file: its schema, opening it, and its errors."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

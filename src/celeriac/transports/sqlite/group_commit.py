@@ -4,8 +4,6 @@ While one thread writes, the others queue their messages, and the next writer co
 that sends alone commits immediately. Each sender then syncs the log, and concurrent syncs share a disk flush.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """The SQLite broker's lease: a row that is renewed, and a shared page that lists the running messages."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from uuid import uuid4

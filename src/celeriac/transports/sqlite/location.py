@@ -1,7 +1,5 @@
 """Parsing of the SQLite broker's URL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 from urllib.parse import parse_qsl

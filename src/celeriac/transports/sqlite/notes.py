@@ -1,7 +1,5 @@
 """The `NoteStore` of the SQLite broker. A note is a row of the table `meta`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -5,8 +5,6 @@ sender writes one byte to each pipe in the queue's directory, and removes those 
 announces a burst, and consumers that do not know it ignore it.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import math
@@ -117,7 +115,7 @@ def _write_wakeup_to_pipe(pipe: str, signal: bytes) -> None:
         return
     try:
         os.writev(descriptor, [signal])  # eventlet's `os.write` would wait for room.
-    except (BlockingIOError, BrokenPipeError):
+    except BlockingIOError, BrokenPipeError:
         # The pipe is full of notifications, or has just been closed.
         return
     finally:

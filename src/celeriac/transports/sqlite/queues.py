@@ -1,7 +1,5 @@
 """SQL operations on queues, exchanges and bindings. The functions run inside the caller's transaction."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The `RunIdStore` of the SQLite broker. A run id is a receipt, whose key starts with the task id."""
 
-from __future__ import annotations
-
 from typing import Any
 
 _OF_TASK = "FROM receipts WHERE key BETWEEN ? AND ? AND length(key) = ?"

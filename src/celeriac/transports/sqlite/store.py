@@ -1,7 +1,5 @@
 """One process's connection to the broker's file."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

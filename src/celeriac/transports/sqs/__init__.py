@@ -4,8 +4,6 @@ One thread per queue polls SQS (`receiving`). A received message stays invisible
 its consumer is alive (`leases`). A message that is not due yet is returned to SQS to wait there (`settling`).
 """
 
-from __future__ import annotations
-
 import importlib.util
 
 from celeriac.errors import BrokerError

@@ -1,7 +1,5 @@
 """The boto3 clients of a channel, whose role credentials are replaced before they expire."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

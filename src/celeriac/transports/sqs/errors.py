@@ -1,7 +1,5 @@
 """Conversion of botocore's exceptions into coded broker errors."""
 
-from __future__ import annotations
-
 import re
 
 from botocore import exceptions

@@ -5,8 +5,6 @@ therefore sets a one-minute timeout, and a thread renews it for as long as the m
 hours, and a killed worker's messages are redelivered within a minute.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

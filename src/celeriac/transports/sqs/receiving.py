@@ -8,8 +8,6 @@ kombu polls with a chain of callbacks in the worker's event loop, and one failed
 (Celery issues 3877, 3990 and 8243, and kombu issue 1127). A thread that makes blocking calls can simply retry.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

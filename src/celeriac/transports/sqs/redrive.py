@@ -4,8 +4,6 @@ SQS counts every receive as an attempt. A worker also receives messages that it 
 its capacity, are not due yet, or arrive while it stops. Those are replaced by a copy, whose count starts again.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """What happens to a received message in the end: it is deleted, given back or left to a policy."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait

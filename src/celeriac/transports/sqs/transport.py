@@ -1,7 +1,5 @@
 """The kombu transport of the SQS broker, which delivers received messages in the consumer's thread."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from typing import Any

@@ -1,7 +1,5 @@
 """The PostgreSQL broker's own behaviour, through kombu's API. tests/contract covers what all brokers share."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

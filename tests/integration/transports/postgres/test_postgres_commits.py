@@ -1,7 +1,5 @@
 """Which of a worker's writes share a commit on PostgreSQL, and the order in which they become durable."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any

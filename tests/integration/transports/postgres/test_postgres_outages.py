@@ -1,7 +1,5 @@
 """Stores report a temporary PostgreSQL refusal as unavailability, and recover when it ends."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

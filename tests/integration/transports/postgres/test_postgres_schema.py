@@ -1,7 +1,5 @@
 """The stores in a named schema of the application's database."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Every store works with the settings of the application's database: isolation, encoding, role and replication."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

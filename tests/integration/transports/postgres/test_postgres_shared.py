@@ -1,7 +1,5 @@
 """A shared PostgreSQL: concurrent schema creation, and transaction pooling with PgBouncer."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

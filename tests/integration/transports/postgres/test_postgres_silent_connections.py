@@ -1,7 +1,5 @@
 """Connections to PostgreSQL that stop answering without being closed, as behind a NAT or after a failover."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

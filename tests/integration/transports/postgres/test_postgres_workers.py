@@ -1,7 +1,5 @@
 """Workers on a PostgreSQL broker are safe beside application data, and recover when the server refuses them."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Queue statistics and delivery origins on a real RabbitMQ."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any

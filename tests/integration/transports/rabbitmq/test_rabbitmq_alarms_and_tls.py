@@ -1,7 +1,5 @@
 """A RabbitMQ whose disk alarm is active from the start, and whose certificate is for the name "localhost"."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A consumer's channel on RabbitMQ: reconnecting, recognizing redeliveries and prefetching."""
 
-from __future__ import annotations
-
 import multiprocessing
 import socket
 import threading

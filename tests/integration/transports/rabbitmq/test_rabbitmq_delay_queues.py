@@ -1,7 +1,5 @@
 """The delay queues on a real RabbitMQ, when they expire and when a task queue cannot accept due tasks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress

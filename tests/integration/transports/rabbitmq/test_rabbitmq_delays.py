@@ -1,7 +1,5 @@
 """On RabbitMQ, delayed tasks wait in the broker and do not use a worker's prefetch capacity."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import ExitStack

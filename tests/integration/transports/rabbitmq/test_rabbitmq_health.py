@@ -1,7 +1,5 @@
 """What `doctor` and `status` report about RabbitMQ's policies, permissions and unavailable queues."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """On RabbitMQ, a malformed message becomes a dead letter and the worker runs the next task."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """On RabbitMQ, a task that kills its worker runs three times and then becomes a dead letter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """`doctor` and starting workers report the RabbitMQ policies that discard tasks."""
 
-from __future__ import annotations
-
 import pytest
 from kombu import Connection
 

@@ -1,7 +1,5 @@
 """Queue types on RabbitMQ, sharing queues with stock Celery, and rebuilding a queue."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

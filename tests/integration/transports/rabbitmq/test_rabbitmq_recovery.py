@@ -1,7 +1,5 @@
 """Consumers and publishers on a real RabbitMQ that times them out, refuses them or changes their queues."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress

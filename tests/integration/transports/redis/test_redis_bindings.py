@@ -1,7 +1,5 @@
 """Consumers and channels that have ended leave nothing behind for long."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

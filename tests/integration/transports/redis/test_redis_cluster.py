@@ -1,7 +1,5 @@
 """Tasks on a Redis Cluster while masters fail and hash slots migrate."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Connecting to Redis through a Unix socket, as a restricted user, and through Sentinel."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -190,7 +188,7 @@ class Watched:
             return any(
                 _is_replicating(self._servers[port]) for _, port in self._asked.discover_slaves("shop")
             )
-        except (MasterNotFoundError, OSError, RedisError):
+        except MasterNotFoundError, OSError, RedisError:
             return False
 
 
@@ -429,7 +427,7 @@ def test_tasks_that_failovers_lose_are_counted_and_crash_no_process(
 def _leads_another(watched: Watched, master: FaultyRedis) -> bool:
     try:
         return watched.master is not master
-    except (RedisError, OSError):
+    except RedisError, OSError:
         return False
 
 
@@ -437,7 +435,7 @@ def _is_replicating(server: FaultyRedis) -> bool:
     try:
         with Redis.from_url(server.url, socket_timeout=1.0) as client:
             return client.info("replication").get("master_link_status") == "up"
-    except (RedisError, OSError):
+    except RedisError, OSError:
         return False
 
 

@@ -1,7 +1,5 @@
 """A Redis that is out of memory refuses new work, but takes what running tasks send, so that it can drain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

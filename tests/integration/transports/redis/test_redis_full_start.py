@@ -1,7 +1,5 @@
 """A worker that connects to a full Redis drains it. `make versions` repeats this on one that refuses subscriptions."""
 
-from __future__ import annotations
-
 import pytest
 from redis import Redis
 

@@ -1,7 +1,5 @@
 """On Redis, a malformed message becomes a dead letter and the worker runs the next task."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

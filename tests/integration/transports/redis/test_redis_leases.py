@@ -1,7 +1,5 @@
 """Consumer leases on Redis, which use the server's clock, and the cost of reading queue statistics."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Late requests, silent connections and wrong clocks between one client and Redis."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import time

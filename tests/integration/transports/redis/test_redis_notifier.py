@@ -1,7 +1,5 @@
 """Redis wakes a consumer only when a message arrives in one of its queues."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

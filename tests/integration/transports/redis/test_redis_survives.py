@@ -1,7 +1,5 @@
 """The Redis transport loses no tasks when workers or the server fail, or when replies are lost."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """A whole plan on a Redis that requires TLS, a password and client certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

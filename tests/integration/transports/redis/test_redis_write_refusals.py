@@ -1,7 +1,5 @@
 """While Redis refuses writes, all processes wait, and no successful task is reported as failed."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

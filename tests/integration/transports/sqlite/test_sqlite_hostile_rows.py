@@ -1,7 +1,5 @@
 """In the embedded broker, a malformed row becomes a dead letter and does not delay the next message."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Celery's own tools over the embedded broker: inspect, control, revoke, events, purge."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

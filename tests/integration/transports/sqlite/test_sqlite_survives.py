@@ -1,7 +1,5 @@
 """The embedded broker under killed processes, full and read-only disks, corruption and clock changes."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

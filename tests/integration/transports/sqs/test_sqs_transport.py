@@ -1,7 +1,5 @@
 """The guarantees of the SQS transport, tested through kombu."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What `adopt` keeps of a project's worker commands and supervisor files, and what it reports."""
 
-from __future__ import annotations
-
 import pytest
 from celery.app.defaults import SETTING_KEYS
 

@@ -1,7 +1,5 @@
 """The line that adopts an app goes where the project constructs the app."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Messages that a Celery user meets on first use."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """`celeriac.adopt(app)` on an app that has already been used or customized."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Worker commands that are run by an application's own launcher."""
 
-from __future__ import annotations
-
 import pytest
 
 from celeriac.errors import AdoptError

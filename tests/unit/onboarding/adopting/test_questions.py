@@ -1,7 +1,5 @@
 """Text that may not start a worker becomes a question, and never a pool."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Leaving the tutorial, also where Python drops what the signal has raised."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Register the dead letter model and its permissions."""
 
-from __future__ import annotations
-
 from django.db import migrations, models
 
 

@@ -1,7 +1,5 @@
 """Register the task run model and its permission."""
 
-from __future__ import annotations
-
 from django.db import migrations, models
 
 

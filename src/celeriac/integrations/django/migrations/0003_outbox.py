@@ -1,7 +1,5 @@
 """Create the outbox table."""
 
-from __future__ import annotations
-
 from django.db import migrations, models
 
 

@@ -1,7 +1,5 @@
 """The tutorial's tasks."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from urllib.request import urlopen

@@ -1,7 +1,5 @@
 """The tutorial steps about retries, dead letters and killed workers."""
 
-from __future__ import annotations
-
 import json
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """The tutorial steps about queues, workers and chains, and the final check."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """The tutorial step about periodic tasks."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing, nullcontext
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The Lua scripts of the Redis broker. Each one changes the state of messages atomically."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from celeriac.connections.scripts import read_script

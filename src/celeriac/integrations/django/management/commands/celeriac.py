@@ -1,7 +1,5 @@
 """`manage.py celeriac`: runs the Celeriac CLI with this project's plan and app."""
 
-from __future__ import annotations
-
 import sys
 from argparse import REMAINDER
 from typing import Any

@@ -1,7 +1,5 @@
 """`manage.py celery_tutorial`: a guided tour of Celeriac that uses this project's plan and tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 from argparse import ArgumentTypeError
