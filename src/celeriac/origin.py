@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import unquote, urlsplit
+lazy from importlib.metadata import distribution
 
 import msgspec
 
@@ -44,8 +45,6 @@ class InstallSource(msgspec.Struct, frozen=True):
 
 def read_install_source() -> InstallSource:
     """Return where Celeriac was installed from, such as a package index or a directory."""
-    from importlib.metadata import distribution  # noqa: PLC0415 - slow to import and rarely needed
-
     # The version in the metadata of an editable install is out of date after `git pull`.
     text = distribution("celeriac").read_text("direct_url.json")
     if not text:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple
+lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 _DURATION_UNITS_S = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _SIZE_UNITS_BYTES = {"B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40}
@@ -187,8 +188,6 @@ def format_local_time(at: float | None) -> str:
 
 def format_time_in_zone(at: float, zone: str) -> str:
     """Format epoch seconds as a date and time in a named zone, with the zone's abbreviation."""
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError  # noqa: PLC0415 - senders do not need it
-
     try:
         moment = datetime.fromtimestamp(at, ZoneInfo(zone))
     except ZoneInfoNotFoundError, ValueError:

@@ -7,18 +7,16 @@ import base64
 import json
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from celery.canvas import Signature, maybe_signature
 from celery.result import AsyncResult, ResultSet
 from kombu.utils import json as kombu_json
+lazy from celery import Celery
 
 from celeriac.message import TaskMessage
 from celeriac.security import message_guard_of
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The maximum number of chords being sent. Older entries belong to sends that were abandoned.
 _MAX_CHORDS_BEING_SENT = 1000

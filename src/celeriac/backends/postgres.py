@@ -5,7 +5,9 @@ This backend has its own tables. It does not read the results of Celery's `db+po
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.backends.buffer import BUFFER, JointWrite, PendingResultWrite
 from celeriac.backends.postgres_chords import PostgresChordStore
@@ -14,9 +16,6 @@ from celeriac.backends.sql import SqlBackend
 from celeriac.backends.sql_chords import SqlChordStore
 from celeriac.backends.waiting import ResultChangeSubscription
 from celeriac.internals.python import cached_property
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class PostgresBackend(SqlBackend):

@@ -2,7 +2,8 @@
 
 from contextlib import AbstractContextManager
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 from celeriac.backends.base import Payload
 from celeriac.backends.chords import (
@@ -21,9 +22,6 @@ from celeriac.backends.sql_tables import (
     stored_result_and_superseded_query,
     write_decision_parameters,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 #: How long the marker of a task that was added to a chord is kept.
 _ADDED_MARKER_TTL_S = 3600.0

@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.backends.chords import HeaderTaskOutcome
 from celeriac.backends.sql import SqlBackend
@@ -18,9 +20,6 @@ from celeriac.backends.sqlite_file import SQLiteResultsDatabase, write_result_un
 from celeriac.backends.waiting import ResultChangeSubscription
 from celeriac.errors import ResultsError
 from celeriac.internals.python import cached_property
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 __all__ = ["SQLiteBackend"]
 

@@ -6,6 +6,7 @@ import click
 
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, format_elapsed_seconds, json_option, print_json, print_table
+lazy from celeriac.control.access.audit import read_audit_log
 
 
 @click.command()
@@ -25,8 +26,6 @@ def audit_command(project: Project, who: str | None, limit: int, as_json: bool) 
     It lists replays, cancellations, purges and other changes made from the command line, the console or the Django
     admin.
     """
-    from celeriac.control.access.audit import read_audit_log
-
     lines = read_audit_log(project.plan, limit, who)
     if as_json:
         print_json(lines)

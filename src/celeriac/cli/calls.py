@@ -2,17 +2,14 @@
 
 import json
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from celeriac.cli.letters import require_type
 from celeriac.cli.output import combine_options
 from celeriac.redaction import shell_quote
-
-if TYPE_CHECKING:
-    from celeriac.deadletters import CallEdit, DecodedCall
-
+lazy from celeriac.deadletters import CallEdit, DecodedCall, parse_path_value_pairs
 
 #: The options that `call_edit_from_options` reads.
 add_call_edit_options = combine_options(
@@ -39,8 +36,6 @@ def call_edit_from_options(
         BadParameter: If `--args` or `--kwargs` is not JSON of the right type.
         LetterError: If a `--set` value is invalid.
     """
-    from celeriac.deadletters import CallEdit, parse_path_value_pairs
-
     if args_json is None and kwargs_json is None and not values and task is None:
         return None
     return CallEdit(

@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
+lazy from celery import Celery
 
 from celeriac.cli.context import Project, app_error_from_import_exception, pass_project
 from celeriac.cli.output import (
@@ -17,12 +17,22 @@ from celeriac.cli.output import (
 from celeriac.cli.plan import load_app_with_tasks
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.doctor.release_checks.pending_work import ReleaseReport
-    from celeriac.plan import Plan
+lazy from celeriac.app.checks.caches import find_caches_beside_stores
+lazy from celeriac.app.checks.ineffective_setups import find_traps
+lazy from celeriac.app.checks.local_files import find_misplaced_files
+lazy from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
+lazy from celeriac.app.checks.policies import find_policy_problems, find_unused_limits
+lazy from celeriac.app.checks.verification import find_unapplied_settings
+lazy from celeriac.app.deployment.store_locations import StoreLocations
+lazy from celeriac.app.deployment.store_record import StoreRecord
+lazy from celeriac.doctor.release_checks.pending_work import ReleaseReport, check_release
+lazy from celeriac.executors.fork_hazards import find_fork_hazards
+lazy from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
+lazy from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
+lazy from celeriac.internals.sending import describe_argument_mismatch
+lazy from celeriac.plan import Deploy, Plan, check, check_container_readiness, check_schedule_arguments
+lazy from celeriac.plan.report import tolerating_conflicts
+lazy from celeriac.tasks.former_names import former_names_of, validate_former_names
 
 
 @click.command()
@@ -116,9 +126,6 @@ def _run_checks(
     ignored_queues: tuple[str, ...],
     ignored_tasks: tuple[str, ...],
 ) -> tuple[list[CeleriacError], ReleaseReport | None]:
-    from celeriac.app.checks.misrouting import check_tasks_without_app
-    from celeriac.executors.fork_hazards import find_fork_hazards
-
     problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
 
     def can_use_app() -> bool:
@@ -174,8 +181,6 @@ def _load_pool_tasks(project: Project, pool: str) -> Celery:
 
 def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:
     """Yield the invalid policies of pools that have their own app, which may be installed only on their hosts."""
-    from celeriac.app.checks.policies import find_policy_problems
-
     pools = {pool.app: name for name, pool in project.declared_plan.pools.items() if pool.app}
     for name in pools.values():
         try:
@@ -190,8 +195,6 @@ def _warn_of_former_stores(project: Project) -> list[CeleriacError]:
 
     In a folder where nothing has run, `check` needs no server.
     """
-    from celeriac.app.deployment.store_locations import StoreLocations
-
     if project.declared_plan.brokers or not project.declared_plan.state_folder.exists():
         return []
     former = [store.as_error("warning") for store in StoreLocations(project.plan).find_former_stores()]
@@ -200,8 +203,6 @@ def _warn_of_former_stores(project: Project) -> list[CeleriacError]:
 
 def find_refused_stores(plan: Plan) -> Iterator[CeleriacError]:
     """Yield what would refuse the plan's processes, according to the broker's record of their stores."""
-    from celeriac.app.deployment.store_record import StoreRecord
-
     return StoreRecord(plan).find_problems()
 
 
@@ -212,8 +213,6 @@ def _check_release(
     ignored_tasks: tuple[str, ...],
 ) -> ReleaseReport | None:
     """Compare the stored work with the project. Return None if `problems` include that it cannot be loaded."""
-    from celeriac.doctor.release_checks.pending_work import check_release
-
     if any(not isinstance(problem, PlanError) for problem in problems):
         return None
     try:
@@ -252,9 +251,6 @@ def problem_severity(problem: CeleriacError) -> str:
 
 def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
-    from celeriac.app.checks.local_files import find_misplaced_files
-    from celeriac.plan import check
-
     try:
         plan = project.declared_plan
     except PlanError as error:
@@ -271,8 +267,6 @@ def _find_further_problems(
     project: Project, known: list[CeleriacError], find: Callable[[Project], Iterable[CeleriacError]]
 ) -> list[CeleriacError]:
     """Return what `find` adds to the known errors of a project, so that one run lists everything that must change."""
-    from celeriac.plan.report import tolerating_conflicts
-
     # The command's own project must not keep an invalid plan.
     trial = Project(project.plan_path, project.environment, project.app_path)
     try:
@@ -296,18 +290,6 @@ def _identify_problem(problem: CeleriacError) -> tuple[str, str | None]:
 
 
 def _find_problems_with_app(project: Project) -> list[CeleriacError]:
-    from celeriac.app.checks.caches import find_caches_beside_stores
-    from celeriac.app.checks.ineffective_setups import find_traps
-    from celeriac.app.checks.local_files import find_misplaced_files
-    from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps
-    from celeriac.app.checks.policies import find_policy_problems, find_unused_limits
-    from celeriac.app.checks.verification import find_unapplied_settings
-    from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
-    from celeriac.executors.time_limits import find_time_limits_ignored_by_pools
-    from celeriac.internals.sending import describe_argument_mismatch
-    from celeriac.plan import check, check_schedule_arguments
-    from celeriac.tasks.former_names import former_names_of, validate_former_names
-
     plan = project.declared_plan
     try:
         app = project.app(with_tasks=True)
@@ -364,8 +346,6 @@ def _warnings_for_missing_pools_or_tasks(plan: Plan, task_names: Iterable[str]) 
 
 def find_deployment_warnings(project: Project) -> list[PlanError]:
     """Return the deployment warnings if the plan has a `[deploy]` table. Otherwise only `render` shows them."""
-    from celeriac.plan import Deploy, check_container_readiness
-
     with suppress(PlanError):  # `find_plan_and_app_problems` reports it.
         return (
             check_container_readiness(project.declared_plan)

@@ -20,6 +20,8 @@ from celeriac.deploy.targets import plans_by_environment, read_plan_with_variabl
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.plan import PLAN_VARIABLE, Plan
 from celeriac.plan.reading import APP_VARIABLE
+lazy from celeriac.app import load_app
+lazy from celeriac.executors.time_limits import longest_time_limit_in_app
 
 #: The targets that contain stop timeouts or cooldown periods, and whether each one also renders the environments.
 _RENDERS_ENVIRONMENTS = {
@@ -102,9 +104,6 @@ def _inspect_in_child(plan: Plan, app_path: str, pools: list[str]) -> dict[str, 
 
 
 def _inspect(source: str, environment: str, app_path: str, *pools: str) -> dict[str, float] | str:
-    from celeriac.app import load_app
-    from celeriac.executors.time_limits import longest_time_limit_in_app
-
     # Selecting one of several brokers would connect to them.
     plan = replace(read_plan_with_variable_defaults(Path(source), environment), brokers=())
     try:

@@ -2,16 +2,15 @@
 
 import contextlib
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 from celeriac.cli.context import Project
 from celeriac.cli.output import echo_unredacted
 from celeriac.errors import CeleriacError
-
-if TYPE_CHECKING:
-    from celeriac.plan import Plan
+lazy from celeriac.cli.main import cli
+lazy from celeriac.plan import Plan
 
 
 @click.command()
@@ -24,10 +23,6 @@ def completion_command(shell: str) -> None:
     zsh:  celeriac completion zsh > "${fpath[1]}/_celeriac"
     fish: celeriac completion fish > ~/.config/fish/completions/celeriac.fish
     """
-    from click.shell_completion import get_completion_class
-
-    from celeriac.cli.main import cli
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     echo_unredacted(completion_class(cli, {}, "celeriac", "_CELERIAC_COMPLETE").source())

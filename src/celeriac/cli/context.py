@@ -8,20 +8,28 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
 from functools import partial, update_wrapper
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
+lazy from celery import Celery
+lazy from msgspec.structs import replace
 
 from celeriac.errors import AppError, CeleriacError, CommandError, redacted
 from celeriac.internals.python import cached_property
 from celeriac.system.isolation import current_isolation
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.plan import Plan
-    from celeriac.plan.app_urls import AppUrls
-
+lazy from celeriac.app import load_app
+lazy from celeriac.app.setup.broker_selection import select_broker
+lazy from celeriac.app.setup.loading import list_top_level_project_modules
+lazy from celeriac.cli.observing import BROKER_VARIABLE, build_observe_only_plan, parse_transport_options
+lazy from celeriac.cli.probing import probe_broker_with_app_settings, read_app_urls_in_child
+lazy from celeriac.events import emit
+lazy from celeriac.plan import Beat, Plan, Pool, Queue, find_plan, read_plan
+lazy from celeriac.plan.app_urls import AppUrls, apply_app_urls, lacks_address
+lazy from celeriac.plan.effective import register_celery_settings_source
+lazy from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
+lazy from celeriac.plan.report import closest_match
+lazy from celeriac.runtime import Runtime
+lazy from celeriac_probe import dotenv
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -48,9 +56,6 @@ class Project:
     @cached_property
     def declared_plan(self) -> Plan:
         """The plan before a broker is selected. It is read once, with `read_plan`."""
-        from celeriac.plan.effective import register_celery_settings_source
-        from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
-
         plan = self.read_plan()
         register_celery_settings_source(plan, self, Project._read_celery_app_settings)
         warn_if_unloaded_dotenv_sets_other_broker(plan)
@@ -69,8 +74,6 @@ class Project:
 
     def continue_without_app(self, error: AppError) -> None:
         """Use only the plan from now on, so that operators can inspect the broker while the app is broken."""
-        from celeriac.events import emit
-
         self._app_error = error
         problem = (
             "the plan's broker is used, and connection options set in application code are not applied, "
@@ -81,8 +84,6 @@ class Project:
 
     @property
     def _leaves_broker_to_app(self) -> bool:
-        from celeriac.plan.app_urls import lacks_address
-
         return self.declared_plan.app is not None and lacks_address(self.declared_plan.broker)
 
     @cached_property
@@ -111,16 +112,9 @@ class Project:
         """Return the plan with one of the brokers that it lists, without asking the app."""
         if not self.declared_plan.brokers:
             return self.declared_plan
-        from celeriac.app.setup.broker_selection import select_broker
-
         return select_broker(self.declared_plan, hold=hold, try_url=self._probe_broker)
 
     def _resolve_broker(self, read_urls: Callable[[], AppUrls | None], *, hold: bool) -> Plan:
-        from msgspec.structs import replace
-
-        from celeriac.plan.app_urls import apply_app_urls
-        from celeriac.plan.effective import register_celery_settings_source
-
         declared = self.declared_plan
         isolated = current_isolation().relocate(declared)
         if isolated is not declared:
@@ -153,8 +147,6 @@ class Project:
         return plan
 
     def _read_app_urls(self) -> AppUrls | None:
-        from celeriac.plan.app_urls import AppUrls, lacks_address
-
         settings = self._read_celery_app_settings()
         if settings is not None and lacks_address(AppUrls.from_settings(settings).broker):
             # A task module may set the URL.
@@ -162,8 +154,6 @@ class Project:
         return None if settings is None else AppUrls.from_settings(settings)
 
     def _read_app_urls_in_child(self) -> AppUrls | None:
-        from celeriac.cli.probing import read_app_urls_in_child
-
         if "_app" in vars(self):
             return self._read_app_urls()
         try:
@@ -173,14 +163,10 @@ class Project:
             return None
 
     def _probe_broker(self, url: str) -> str | None:
-        from celeriac.cli.probing import probe_broker_with_app_settings
-
         return probe_broker_with_app_settings(self.declared_plan, url, self._cli_options_as_environ)
 
     def plan_with_reachable_broker(self) -> Plan:
         """Return the plan with its selected broker. If none is reachable, store the reason in `plan.because`."""
-        from msgspec.structs import replace
-
         try:
             return self.plan
         except AppError as error:
@@ -191,8 +177,6 @@ class Project:
     @property
     def plan_file(self) -> Path | None:
         """The file that `--plan` names, or else the nearest plan file in this directory or its parents."""
-        from celeriac.plan import find_plan
-
         return self.plan_path or find_plan(Path.cwd())
 
     def read_plan(self) -> Plan:
@@ -202,10 +186,6 @@ class Project:
             PlanError: If the plan is invalid.
             CommandError: If there is no plan, app or broker.
         """
-        from msgspec.structs import replace
-
-        from celeriac.plan import read_plan
-
         if (observing := self._build_plan_if_observing_broker()) is not None:
             return observing
         path = self.plan_file
@@ -228,8 +208,6 @@ class Project:
         """Return the plan for `--broker`, or for CELERY_BROKER_URL if there is no project. Otherwise return None."""
         if not self.can_observe:
             return None
-        from celeriac.cli.observing import BROKER_VARIABLE, build_observe_only_plan, parse_transport_options
-
         has_project = self.plan_file is not None or self.app_path is not None
         url = self.broker_url
         if url is None and not has_project:
@@ -285,8 +263,6 @@ class Project:
 
     @cached_property
     def _app(self) -> Celery:
-        from celeriac.app import load_app
-
         # The app selects its broker on first use, and will select the same one as this command.
         plan = self.declared_plan
         self._export_options()
@@ -362,8 +338,6 @@ def _make_project_option_setter(field: str) -> Callable[[click.Context, click.Pa
 
 def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
     if path is not None:
-        from celeriac_probe import dotenv
-
         for name, value in dotenv.read(path, os.environ).items():
             # The locale's encoding may lack a character, so pass on the file's own bytes as a shell would.
             os.environ.setdefault(name, os.fsdecode(value.encode(errors="surrogateescape")))
@@ -496,9 +470,6 @@ def app_error_from_import_exception(error: BaseException, plan: Plan) -> AppErro
 
 
 def _missing_module_error(name: str, plan: Plan) -> AppError:
-    from celeriac.app.setup.loading import list_top_level_project_modules
-    from celeriac.plan.report import closest_match
-
     known = list_top_level_project_modules(plan.folder)
     close = None if "." in name else closest_match(name, known)
     is_in_plan_imports = any(f"{module}.".startswith(f"{name}.") for module in plan.imports)
@@ -525,12 +496,6 @@ def default_plan_for_app(app_path: str, folder: Path) -> Plan:
     Raises:
         AppError: If the app cannot be found.
     """
-    from msgspec.structs import replace
-
-    from celeriac.app import load_app
-    from celeriac.plan import Beat, Plan, Pool, Queue
-    from celeriac.runtime import Runtime
-
     minimal_plan = Plan(app=app_path, folder=folder)
     app = load_app(minimal_plan, app_path)
     runtime = getattr(app, "celeriac", None)

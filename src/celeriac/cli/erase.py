@@ -8,6 +8,7 @@ import click
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import echo, json_option, print_json, yes_option
 from celeriac.units import format_count
+lazy from celeriac.control.erasing import erase
 
 
 @click.command()
@@ -26,8 +27,6 @@ def erase_command(
     with the key. Waiting tasks are cancelled. The exit code is 1 if an id is unknown, or if some data may remain,
     such as that of a running task.
     """
-    from celeriac.control.erasing import erase
-
     if bool(task_ids) == (key is not None):
         raise click.UsageError("give either task ids or --key")
     app = project.app(with_tasks=True)

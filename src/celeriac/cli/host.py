@@ -9,6 +9,9 @@ from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo
 from celeriac.errors import AlreadyRunning, CommandError
 from celeriac.units import parse_duration
+lazy from celeriac.control.fleet.drain import drain_local_workers
+lazy from celeriac.control.fleet.processes import is_supervisor_running
+lazy from celeriac_probe.probe import check_workers, nearest_project
 
 
 @click.command()
@@ -30,8 +33,6 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
     and its exit code is 1 if the timeout expires first. Kubernetes runs it before stopping a pod. It does not affect
     workers of other hosts or containers. If `celeriac up` is running the workers, stop that command instead.
     """
-    from celeriac.control.fleet.drain import drain_local_workers
-
     timeout = None
     if within is not None:
         try:
@@ -53,16 +54,12 @@ def drain_command(project: Project, worker: str | None, within: str | None, fold
 
 
 def _find_project_folder(project: Project) -> Path:
-    from celeriac_probe.probe import nearest_project
-
     file = project.plan_file
     return file.parent if file is not None else Path(nearest_project())
 
 
 def _require_no_supervisor(folder: Path) -> None:
     """Raise `AlreadyRunning` if `celeriac up` is running, because it would restart the drained workers."""
-    from celeriac.control.fleet.processes import is_supervisor_running
-
     if is_supervisor_running(folder / ".celeriac"):
         raise AlreadyRunning(
             "UP-052",
@@ -103,8 +100,6 @@ def probe_command(worker: str | None, here: bool, ready: bool, stale: float, fol
     Prints one line, and exits with 0 if they are and 1 if they are not. It reads only the heartbeat files in
     .celeriac/workers/. It does not load the plan or the app or contact the broker, so it takes only milliseconds.
     """
-    from celeriac_probe.probe import check_workers, nearest_project
-
     code, line = check_workers(
         folder or nearest_project(), worker, stale, ready=ready, host=os.uname().nodename if here else None
     )

@@ -3,6 +3,7 @@
 import click
 
 from celeriac.cli.output import echo_unredacted
+lazy from celeriac.security import new_key, new_signing_pair
 
 
 @click.group()
@@ -21,8 +22,6 @@ def generate_key(sender: str | None) -> None:
 
     The key is not stored anywhere. If you lose it, messages that were encrypted with it cannot be decrypted.
     """
-    from celeriac.security import new_key, new_signing_pair
-
     if sender is None:
         echo_unredacted(new_key())
         return

@@ -1,14 +1,30 @@
 """`celeriac metrics`: serve metrics and health checks for one host."""
 
-from typing import TYPE_CHECKING
+lazy import os
+lazy import threading
 
 import click
 
 from celeriac.cli.context import Project, pass_project
-
-if TYPE_CHECKING:
-    from celeriac.observe.metrics.sources import OutboxSource, ScheduleReading, SpoolSource
-    from celeriac.plan import Plan
+lazy from celeriac.app.pending_stores.monitor import PendingTaskCounter
+lazy from celeriac.control.broker import count_dead_letters, read_paused_queues
+lazy from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
+lazy from celeriac.control.listing.dead_parts import count_chords_with_dead_parts
+lazy from celeriac.control.scheduling.schedules import open_schedule_service
+lazy from celeriac.control.storage.outbox import read_outbox_report
+lazy from celeriac.control.storage.spool import read_spool_report
+lazy from celeriac.events import emit
+lazy from celeriac.observe.logs import set_up_logs
+lazy from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
+lazy from celeriac.observe.metrics.exposition import LiveMetricSources, MetricsCollector
+lazy from celeriac.observe.metrics.scaling import PoolSizeCalculator
+lazy from celeriac.observe.metrics.server import MetricsAndHealthEndpoints, MetricsServer
+lazy from celeriac.observe.metrics.sources import OutboxSource, ScheduleReading, SpoolSource
+lazy from celeriac.plan import Plan
+lazy from celeriac.plan.tables.observing import Metrics
+lazy from celeriac.records.incidents import read_open_incidents
+lazy from celeriac.supervise.parent_link import notify_ready
+lazy from celeriac.system.stopping import stop_on_signals
 
 
 @click.command()
@@ -32,24 +48,6 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     Run one per host. It adds up the counters of all the project's processes on that host. If you run many, for
     example one in each worker pod, pass --counts-only to all but one. Stop it with SIGTERM or Ctrl-C.
     """
-    import os
-    import threading
-
-    from celeriac.app.pending_stores.monitor import PendingTaskCounter
-    from celeriac.control.broker import count_dead_letters, read_paused_queues
-    from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
-    from celeriac.control.listing.dead_parts import count_chords_with_dead_parts
-    from celeriac.events import emit
-    from celeriac.observe.logs import set_up_logs
-    from celeriac.observe.metrics.counts import CounterFileDirectory, counter_files_folder
-    from celeriac.observe.metrics.exposition import LiveMetricSources, MetricsCollector
-    from celeriac.observe.metrics.scaling import PoolSizeCalculator
-    from celeriac.observe.metrics.server import MetricsAndHealthEndpoints, MetricsServer
-    from celeriac.plan.tables.observing import Metrics
-    from celeriac.records.incidents import read_open_incidents
-    from celeriac.supervise.parent_link import notify_ready
-    from celeriac.system.stopping import stop_on_signals
-
     plan = project.plan
     set_up_logs(plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     spool = make_spool_reader(plan)
@@ -89,8 +87,6 @@ def make_spool_reader(plan: Plan) -> SpoolSource | None:
     """Return the reader for this host's spool, or None if the plan has no spool."""
     if plan.sending.spool is None:
         return None
-    from celeriac.control.storage.spool import read_spool_report
-
     return lambda: read_spool_report(plan)
 
 
@@ -98,16 +94,11 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     """Return the reader for the outbox, or None if the plan has no outbox."""
     if plan.outbox_url is None:
         return None
-    from celeriac.control.storage.outbox import read_outbox_report
-
     return lambda: read_outbox_report(plan, project.app)
 
 
 def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:
     """Read the state of each declared schedule from the ledger, and the worst of the stored ones as "(stored)"."""
-    from celeriac.control.scheduling.schedules import open_schedule_service
-    from celeriac.observe.metrics.sources import ScheduleReading
-
     with open_schedule_service(project.app(with_tasks=True)) as schedules:
         reports = schedules.notable_reports()
     readings = {

@@ -13,6 +13,15 @@ from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
 from celeriac.errors import CommandError, PlanError
 from celeriac.units import format_local_time
+lazy from celeriac.cli.doctor import prepare_examination
+lazy from celeriac.doctor.notifying.delivery import addresses_of, deliver, deliver_test
+lazy from celeriac.doctor.notifying.notifier import INTERVAL_S, Notifier
+lazy from celeriac.observe.logs import set_up_logs
+lazy from celeriac.records.incidents import IncidentStore
+lazy from celeriac.supervise.parent_link import notify_ready, restart_process
+lazy from celeriac.system.collector import share_one_malloc_arena
+lazy from celeriac.system.loops import BackgroundLoop
+lazy from celeriac.system.stopping import has_received_stop_signal, stop_on_signals
 
 #: How long the check in progress may take during shutdown.
 _STOP_TIMEOUT_S = 4.0
@@ -31,14 +40,6 @@ def notifier_command(project: Project, is_test: bool) -> int:
     """
     if is_test:
         return _send_test_messages(project)
-    from celeriac.cli.doctor import prepare_examination
-    from celeriac.doctor.notifying.notifier import INTERVAL_S, Notifier
-    from celeriac.observe.logs import set_up_logs
-    from celeriac.supervise.parent_link import notify_ready, restart_process
-    from celeriac.system.collector import share_one_malloc_arena
-    from celeriac.system.loops import BackgroundLoop
-    from celeriac.system.stopping import has_received_stop_signal, stop_on_signals
-
     share_one_malloc_arena()
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
     plan, load, problems = prepare_examination(project)
@@ -82,8 +83,6 @@ def _can_import_app(project: Project) -> bool:
 
 
 def _send_test_messages(project: Project) -> int:
-    from celeriac.doctor.notifying.delivery import addresses_of, deliver, deliver_test
-
     plan = project.declared_plan
     errors = {name: deliver_test(plan, url) for name, url in addresses_of(plan).items()}
     if plan.alerts.heartbeat:
@@ -105,8 +104,6 @@ def _send_test_messages(project: Project) -> int:
 @pass_project
 def incidents_command(project: Project, as_json: bool) -> None:
     """List the incidents that the notifier has recorded in the last 30 days, newest first."""
-    from celeriac.records.incidents import IncidentStore
-
     plan = project.plan_with_reachable_broker()
     with closing(IncidentStore(plan.state, plan.folder)) as store:
         records = store.since(0.0)

@@ -7,9 +7,14 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+lazy from kombu.serialization import register
+lazy from kombu.utils.json import dumps, loads
+
 from celeriac.errors import CommandError, redacted
 from celeriac.plan import Plan, Records, check
 from celeriac.plan.brokers import make_sqlite_url_absolute
+lazy from celeriac.transports.registry import load_driver
+lazy from celeriac.transports.settings import BrokerSettings
 
 BROKER_VARIABLE = "CELERY_BROKER_URL"
 CONTENT_TYPE_VARIABLE = "CELERIAC_CONTENT_TYPE"
@@ -52,9 +57,6 @@ def build_observe_only_plan(broker: str, transport_options: Mapping[str, Any], *
 
 def _detect_transport_options(broker: str, given: Mapping[str, Any]) -> dict[str, str]:
     """Return the transport options that can be read from the application's data in the broker."""
-    from celeriac.transports.registry import load_driver
-    from celeriac.transports.settings import BrokerSettings
-
     settings = BrokerSettings(broker, celery={"broker_transport_options": given})
     try:
         return load_driver(settings.capabilities).detect_options(settings)
@@ -67,9 +69,6 @@ def _settings_for_custom_json_content_type() -> dict[str, Any]:
     content_type = os.environ.get(CONTENT_TYPE_VARIABLE)
     if not content_type:
         return {}
-    from kombu.serialization import register
-    from kombu.utils.json import dumps, loads
-
     register("observed", dumps, loads, content_type=content_type, content_encoding="utf-8")
     # Celery encodes remote control commands with the task serializer.
     return {"task_serializer": "observed", "accept_content": ["json", content_type]}

@@ -1,9 +1,9 @@
 """The part of `celeriac plan` that shows each task's policy, and where each setting comes from."""
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.cli.output import echo, print_table
 from celeriac.plan import Plan, Policy
@@ -11,9 +11,6 @@ from celeriac.plan.inheritance import parts_of
 from celeriac.plan.schema import format_toml_value
 from celeriac.plan.tables.partial import written_settings
 from celeriac.tasks.stages import policy_of
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class Setting(msgspec.Struct, frozen=True):

@@ -6,21 +6,40 @@ from collections.abc import Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING
 
 import click
+lazy import msgspec
 
 from celeriac.cli.context import Project
 from celeriac.cli.output import echo, echo_unredacted, json_option, print_json
 from celeriac.errors import AdoptError, CommandError
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celeriac.onboarding.adopting import AdoptionResult
-    from celeriac.onboarding.adopting.advice import Advice
-    from celeriac.onboarding.adopting.trial import Edit
-    from celeriac.onboarding.scaffold import FileChange
+lazy from celeriac.onboarding.adopting import AdoptionResult, adopt_project
+lazy from celeriac.onboarding.adopting.advice import Advice
+lazy from celeriac.onboarding.adopting.reverting import move_delayed_tasks_to_stock_redis_queues
+lazy from celeriac.onboarding.adopting.starter import starter_plan_and_task_files
+lazy from celeriac.onboarding.adopting.trial import Edit
+lazy from celeriac.onboarding.scaffold import (
+    TEMPLATES,
+    FileChange,
+    TemplateOptions,
+    default_celeriac_requirement,
+    generate_project_from_template,
+    update_project_from_template,
+)
+lazy from celeriac.onboarding.scaffold.answers import template_named_by
+lazy from celeriac.onboarding.tutorial import (
+    STEPS,
+    EnterPrompt,
+    NonInteractivePrompt,
+    TutorialScreen,
+    install_exit_signal_handlers,
+    run_steps,
+    sample_project_session,
+    select_steps,
+)
+lazy from celeriac.plan import find_plan
 
 
 @click.command()
@@ -30,9 +49,6 @@ def init_command() -> None:
     The plan has one queue and one pool, and imports the modules that define tasks. If there are none, an example
     tasks.py is written too. No file is overwritten. For a project that already has a Celery app, use `celeriac adopt`.
     """
-    from celeriac.onboarding.adopting.starter import starter_plan_and_task_files
-    from celeriac.plan import find_plan
-
     folder = Path.cwd()
     existing = find_plan(folder)
     if existing is not None and existing.parent == folder:
@@ -73,15 +89,6 @@ def new_command(
     The directory must be empty or not exist yet. For the templates etl, ml and analytics, NAME must have the form
     worker-celery-PURPOSE. If PURPOSE is one of these three, you can omit --template.
     """
-    from celeriac.onboarding.scaffold import (
-        TEMPLATES,
-        TemplateOptions,
-        default_celeriac_requirement,
-        generate_project_from_template,
-        update_project_from_template,
-    )
-    from celeriac.onboarding.scaffold.answers import template_named_by
-
     if updating:
         _print_file_changes(update_project_from_template(name, requirement))
         return
@@ -196,8 +203,6 @@ def adopt_command(
 
     Exits with 1 if the plan would change something, or if the project cannot be imported or its launcher understood.
     """
-    from celeriac.onboarding.adopting import adopt_project
-
     if revert:
         _requeue_delayed_tasks_for_stock_workers(folder, app_path, as_json=as_json)
         return 0
@@ -238,8 +243,6 @@ def adopt_command(
 
 
 def _requeue_delayed_tasks_for_stock_workers(folder: Path, app_path: str | None, *, as_json: bool) -> None:
-    from celeriac.onboarding.adopting.reverting import move_delayed_tasks_to_stock_redis_queues
-
     project = click.get_current_context().find_root().ensure_object(Project)
     project.plan_path = project.plan_path or folder
     project.app_path = app_path or project.app_path
@@ -280,8 +283,6 @@ def _write_plan(path: Path, text: str) -> None:
 
 
 def _adoption_to_json_document(adoption: AdoptionResult) -> dict[str, object]:
-    import msgspec
-
     document = msgspec.to_builtins(adoption, enc_hook=str)
     assert isinstance(document, dict)
     document["advice"] += document["omissions"] + document["questions"]
@@ -355,8 +356,6 @@ def _print_edit(edit: Edit, *, err: bool) -> None:
 
 
 def _print_edits(adoption: AdoptionResult, *, err: bool) -> None:
-    from celeriac.onboarding.adopting.trial import Edit
-
     echo(
         "\nThe plan's routes, max_wait and sending limits apply only to senders that load it, such as your web "
         "process.",
@@ -430,17 +429,6 @@ def tutorial_command(*, names: Sequence[str], list_: bool, no_input: bool, folde
     The exit code is 0 if all checks passed, 1 if one failed, and 130 if you quit. All of its processes are stopped
     on exit.
     """
-    from celeriac.onboarding.tutorial import (
-        STEPS,
-        EnterPrompt,
-        NonInteractivePrompt,
-        TutorialScreen,
-        install_exit_signal_handlers,
-        run_steps,
-        sample_project_session,
-        select_steps,
-    )
-
     if list_:
         for step in STEPS:
             echo(f"{step.name:<10} {step.title}")

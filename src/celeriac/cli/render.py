@@ -4,9 +4,9 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy import psutil
 
 from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import (
@@ -14,15 +14,28 @@ from celeriac.cli.output import (
     echo_unredacted,
 )
 from celeriac.errors import CommandError
-
-if TYPE_CHECKING:
-    from celeriac.plan import Plan
+lazy from celeriac.cli.code_limits import add_code_time_limits
+lazy from celeriac.deploy.application import with_launch_variables
+lazy from celeriac.deploy.code_variables import warn_of_variables_not_passed
+lazy from celeriac.deploy.compose import warn_of_hidden_compose_files
+lazy from celeriac.deploy.dependencies import (
+    celeriac_extras,
+    warn_of_outdated_requirements,
+    warn_of_outside_paths,
+    warn_of_undeclared_imports,
+)
+lazy from celeriac.deploy.env import render_additions
+lazy from celeriac.deploy.folder import RenderedFolder
+lazy from celeriac.deploy.ignored_variables import warn_of_rendered_defaults, warn_of_variables_left_out
+lazy from celeriac.deploy.python_version import warn_of_older_python
+lazy from celeriac.deploy.sql import has_postgres_store
+lazy from celeriac.deploy.targets import TARGETS, render
+lazy from celeriac.onboarding.scaffold.answers import unedited_project_files
+lazy from celeriac.plan import Plan, check_container_readiness
 
 
 def complete_deploy_targets(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
     """Return the render targets that start with the text typed so far, for shell completion."""
-    from celeriac.deploy.targets import TARGETS
-
     return [name for name in TARGETS if name.startswith(incomplete)]
 
 
@@ -54,27 +67,8 @@ def render_command(project: Project, target: str, output: Path | None, compare: 
     Stop timeouts also follow the time limits in your code. The command imports the app to find them, and warns if it
     cannot. The files also record the app and Django's settings module, if the plan does not name them.
     """
-    from celeriac.cli.code_limits import add_code_time_limits
-    from celeriac.deploy.application import with_launch_variables
-    from celeriac.deploy.code_variables import warn_of_variables_not_passed
-    from celeriac.deploy.compose import warn_of_hidden_compose_files
-    from celeriac.deploy.dependencies import (
-        celeriac_extras,
-        warn_of_outdated_requirements,
-        warn_of_outside_paths,
-        warn_of_undeclared_imports,
-    )
-    from celeriac.deploy.folder import RenderedFolder
-    from celeriac.deploy.ignored_variables import warn_of_rendered_defaults, warn_of_variables_left_out
-    from celeriac.deploy.python_version import warn_of_older_python
-    from celeriac.deploy.targets import render
-    from celeriac.onboarding.scaffold.answers import unedited_project_files
-    from celeriac.plan import check_container_readiness
-
     plan = read_plan_with_variable_defaults(project)
     if target == "sql":
-        from celeriac.deploy.sql import has_postgres_store
-
         # A generated project defaults to SQLite, and gets its database from a variable. The SQL contains no URL.
         plan = plan if has_postgres_store(plan) else project.declared_plan
     plan = with_launch_variables(plan, project.app_path)
@@ -130,8 +124,6 @@ def _print_target(plan: Plan, target: str, files: dict[str, str]) -> None:
 
 def _find_appended_file() -> Path | None:
     """Return the file that standard output is redirected to, if it already has content."""
-    import psutil
-
     with suppress(OSError, ValueError):  # The output may have no descriptor.
         output = os.fstat(sys.stdout.fileno())
         if not output.st_size:
@@ -143,8 +135,6 @@ def _find_appended_file() -> Path | None:
 
 
 def _append_missing_variables(plan: Plan, env_file: Path) -> None:
-    from celeriac.deploy.env import render_additions
-
     content = env_file.read_text(encoding="utf-8-sig", errors="replace")
     if additions := render_additions(plan, content):
         echo_unredacted(additions, nl=False)

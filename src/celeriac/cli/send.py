@@ -6,9 +6,14 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import click
+lazy from celery import Celery
+lazy from celery.backends.base import DisabledBackend
+lazy from celery.exceptions import NotRegistered, QueueNotFound
+lazy from celery.exceptions import TimeoutError as ResultTimeout
+lazy from kombu.exceptions import OperationalError
 
 from celeriac import redaction
 from celeriac.cli.completion import complete_queue_names, complete_task_names
@@ -16,14 +21,16 @@ from celeriac.cli.context import Project, pass_project
 from celeriac.cli.output import echo, echo_unredacted, json_option, print_json
 from celeriac.errors import CeleriacError, CommandError, SuperviseError
 from celeriac.redaction import shell_quote
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.cli.parameters import Parameter, TaskParameters
-    from celeriac.control.actions.submitting import TaskCall
-    from celeriac.plan import Plan
-
+lazy from celeriac.backends.results import UNKNOWN_TASK_ADVICE
+lazy from celeriac.cli.call_files import wrong_value_error
+lazy from celeriac.cli.parameters import Parameter, TaskParameters
+lazy from celeriac.cli.send_file import print_calls, read_calls, send_calls
+lazy from celeriac.control.actions.submitting import TaskCall, app_task_names, submit
+lazy from celeriac.control.deadletters.service import DeadLetterService
+lazy from celeriac.control.explaining.why import explain
+lazy from celeriac.plan import Plan
+lazy from celeriac.plan.report import closest_match, truncate_text
+lazy from celeriac.records import LetterFilter
 
 _FOREVER = float("inf")
 _NEGATIVE_NUMBER = re.compile(r"-(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
@@ -142,10 +149,6 @@ def send_command(
 
     Exits with 1 if the task failed or did not finish in time.
     """
-    from celeriac.cli.parameters import TaskParameters
-    from celeriac.cli.send_file import print_calls, read_calls, send_calls
-    from celeriac.control.actions.submitting import TaskCall
-
     if source is None and any(value not in (None, ()) for value in file_options.values()):
         raise click.UsageError("the options that describe a file, such as --as and --format, need --from")
     if wait is not None and (source is not None or dry_run):
@@ -190,8 +193,6 @@ def parse_argument(parameter: Parameter, text: str) -> Any:
     Raises:
         CommandError: UP-026 if the text is not JSON, and the parameter's annotation rules a string out.
     """
-    from celeriac.cli.call_files import wrong_value_error
-
     value = parse_json_or_text(text)
     if value != text:
         return value
@@ -233,11 +234,6 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
             UP-028 if its queue is not declared.
         SuperviseError: If the broker or the result backend is unreachable.
     """
-    from celery.exceptions import QueueNotFound
-    from kombu.exceptions import OperationalError
-
-    from celeriac.control.actions.submitting import submit
-
     task = call.task
     try:
         return submit(plan, app, call, lambda: None if unchecked else require_registered_task(app, task))
@@ -269,9 +265,6 @@ def send_task(plan: Plan, app: Celery, call: TaskCall, *, unchecked: bool, wait:
 
 def require_registered_task(app: Celery, task: str) -> None:
     """Raise `CommandError` (UP-021) if the app has no task with this name."""
-    from celeriac.control.actions.submitting import app_task_names
-    from celeriac.plan.report import closest_match, truncate_text
-
     if task in app.tasks:
         return
     close = closest_match(task, app_task_names(app))
@@ -287,8 +280,6 @@ def require_registered_task(app: Celery, task: str) -> None:
 
 def require_result_storage(app: Celery, task: str) -> None:
     """Raise `CommandError` if the task's result will not be stored, and therefore cannot be waited for."""
-    from celery.backends.base import DisabledBackend
-
     if isinstance(app.backend, DisabledBackend):
         raise CommandError(
             "UP-023",
@@ -306,11 +297,6 @@ def require_result_storage(app: Celery, task: str) -> None:
 
 def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | None, *, as_json: bool) -> int:
     """Wait for a task to finish, print its result or error, and return the exit code."""
-    from celery.exceptions import NotRegistered
-    from celery.exceptions import TimeoutError as ResultTimeout
-
-    from celeriac.backends.results import UNKNOWN_TASK_ADVICE
-
     if not as_json:
         echo(f"sent as {sent.id}", err=True)
     try:
@@ -348,8 +334,6 @@ def wait_for_and_print_result(project: Project, sent: Any, timeout_s: float | No
 
 def wait_for_outcome(project: Project, sent: Any, timeout_s: float | None) -> Any:
     """Return a task's value or exception. If it is slow to come, say what must be done for the task to start."""
-    from celery.exceptions import TimeoutError as ResultTimeout
-
     if timeout_s is not None and timeout_s <= _SILENT_WAIT_S:
         return sent.get(timeout=timeout_s, propagate=False)
     with suppress(ResultTimeout):
@@ -362,8 +346,6 @@ def wait_for_outcome(project: Project, sent: Any, timeout_s: float | None) -> An
 
 def print_obstacle(project: Project, task_id: str) -> None:
     """Print why a task has not started, if there is something that the user can do about it."""
-    from celeriac.control.explaining.why import explain
-
     explanation = explain(project.plan, project.app(), task_id)
     if explanation.verdict in ("waiting", "delayed") and explanation.next_step:
         echo(f"{explanation.sentence}\n  {explanation.next_step}", err=True)
@@ -371,9 +353,6 @@ def print_obstacle(project: Project, task_id: str) -> None:
 
 def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
     """Return the id of the dead letter of a task that has just failed, or None if none appears in time."""
-    from celeriac.control.deadletters.service import DeadLetterService
-    from celeriac.records import LetterFilter
-
     letters = DeadLetterService(project.plan, project.app)
     deadline = time.monotonic() + _DEAD_LETTER_TIMEOUT_S
     try:
@@ -394,8 +373,6 @@ def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
 
 def print_timeout_explanation(project: Project, task_id: str, *, as_json: bool) -> int:
     """Print where a task is after waiting for it has timed out, and return the exit code."""
-    from celeriac.control.explaining.why import explain
-
     explanation = explain(project.plan, project.app(), task_id)
     if as_json:
         print_json(

@@ -3,7 +3,10 @@
 import sys
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple
+
+lazy from celery import Celery
+lazy from celery.result import AsyncResult
 
 from celeriac import redaction
 from celeriac.cli.call_files import MAX_FILE_BYTES, SPLIT_FIX, CallFile, Record
@@ -12,13 +15,8 @@ from celeriac.control.actions.submitting import BATCH_SIZE, TaskCall, submit_man
 from celeriac.errors import CeleriacError, CommandError, SuperviseError
 from celeriac.internals.sending import describe_argument_mismatch
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.result import AsyncResult
-
-    from celeriac.cli.parameters import TaskParameters
-    from celeriac.plan import Plan
+lazy from celeriac.cli.parameters import TaskParameters
+lazy from celeriac.plan import Plan
 
 
 class NumberedCall(NamedTuple):

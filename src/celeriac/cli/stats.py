@@ -3,7 +3,6 @@
 import sys
 from contextlib import closing, redirect_stdout
 from functools import cache, partial
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,9 +10,10 @@ from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
 from celeriac.units import format_count, format_latency
-
-if TYPE_CHECKING:
-    from celeriac.observe.task_stats import Percentiles
+lazy from celeriac.doctor.advice import read_pool_advice
+lazy from celeriac.observe.sizing import MIB
+lazy from celeriac.observe.task_stats import Percentiles, compute_task_statistics
+lazy from celeriac.records.stats import PERIODS, StatsStore
 
 
 @click.command()
@@ -36,11 +36,6 @@ def stats_command(
     The statistics come from the task history, which needs a [records] table in the plan and a running recorder.
     Recommendations are based on all tasks of a pool, whatever the filters, including those that are waiting or running.
     """
-    from celeriac.doctor.advice import read_pool_advice
-    from celeriac.observe.sizing import MIB
-    from celeriac.observe.task_stats import compute_task_statistics
-    from celeriac.records.stats import PERIODS, StatsStore
-
     plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
         tasks = compute_task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))

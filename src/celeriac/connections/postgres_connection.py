@@ -334,7 +334,7 @@ class AutocommitConnection(PostgresConnection):
             self.pgconn.send_query(b"ROLLBACK")
             self._wait_for_result()
 
-    def _deallocate(self, name: bytes | None) -> Generator[Any, Any, None]:
+    def _deallocate(self, name: bytes | None) -> Generator[Any, Any]:
         # psycopg deallocates every statement after a DROP, an ALTER or a rollback to a savepoint, including ours.
         yield from super()._deallocate(name)
         if name is None:

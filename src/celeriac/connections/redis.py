@@ -2,8 +2,10 @@
 
 import importlib.util
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import parse_qsl, urlsplit
+
+lazy from redis import Redis, SSLConnection
 
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.connections.redis_options import DISCOVERY_OPTIONS, no_retry_policy
@@ -11,9 +13,7 @@ from celeriac.errors import CoordinationError
 from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, cluster_node_urls, scheme_of, split_failover_urls
 from celeriac.plan.effective import celery_settings_for_store_url
-
-if TYPE_CHECKING:
-    from redis import Redis
+lazy from celeriac.connections.redis_pools import create_pool
 
 CONNECT_TIMEOUT_S = 3.0
 ANSWER_TIMEOUT_S = 3.0
@@ -37,10 +37,6 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
             fix=install_command("redis"),
             is_permanent=True,
         )
-    from redis import Redis  # noqa: PLC0415 - an extra
-
-    from celeriac.connections.redis_pools import create_pool  # noqa: PLC0415 - imports redis
-
     defaults = {
         "socket_connect_timeout": CONNECT_TIMEOUT_S,
         "socket_timeout": ANSWER_TIMEOUT_S,
@@ -77,8 +73,6 @@ def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict
     transport_options = settings.get("broker_transport_options") or {}
     options = {name: transport_options[name] for name in DISCOVERY_OPTIONS if name in transport_options}
     if isinstance(tls := settings.get("broker_use_ssl"), Mapping) and tls:
-        from redis import SSLConnection  # noqa: PLC0415 - an extra
-
         options |= {**tls, "connection_class": SSLConnection}
     own = urlsplit(split_failover_urls(url)[0])
     if own.password is None and "credential_provider=" not in own.query:

@@ -1,10 +1,11 @@
 """The connection options that all Redis clients share. Importing this does not import redis."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    import redis
+lazy import redis
+lazy from redis import backoff
+lazy from redis.retry import Retry
 
 #: Shorter than the timeouts for a server, because there is another Sentinel to ask.
 SENTINEL_TIMEOUT_S = 2.0
@@ -23,7 +24,4 @@ def sentinel_connection_options(overrides: Mapping[str, Any] | None) -> dict[str
 
 def no_retry_policy() -> redis.retry.Retry:
     """Return the policy with which redis-py sends each command once."""
-    from redis import backoff  # noqa: PLC0415
-    from redis.retry import Retry  # noqa: PLC0415
-
     return Retry(backoff.NoBackoff(), 0)

@@ -1,10 +1,8 @@
 """SQL for samples of a fixed size, from which the counts of a large table are estimated."""
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from sqlalchemy import Connection
+lazy from sqlalchemy import Connection
 
 #: The pages of a PostgreSQL table that a sample reads. A table with no more pages is counted exactly.
 SAMPLED_PAGES = 200

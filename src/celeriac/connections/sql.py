@@ -6,7 +6,8 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from sqlite3 import Cursor
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
@@ -26,9 +27,8 @@ from celeriac.system.forks import (
     reset_if_forked,
 )
 from celeriac.system.private_files import make_private_file, make_private_folder
-
-if TYPE_CHECKING:
-    from sqlite3 import Cursor
+lazy from celeriac.connections import postgres_engine, postgres_pool
+lazy from celeriac.connections.postgres_pool import get_shared_connection_pool
 
 CONNECT_TIMEOUT_S = 5.0
 #: How long PostgreSQL may take to answer a statement, and the test of an idle connection before it is used.
@@ -182,8 +182,6 @@ def is_transient_database_error(error: DBAPIError, engine: Engine) -> bool:
     if state == READ_ONLY_STATE:
         engine.dispose()
         if url := engine.get_execution_options().get(_URL_OPTION):
-            from celeriac.connections.postgres_pool import get_shared_connection_pool  # noqa: PLC0415 - needs psycopg
-
             get_shared_connection_pool(url).close_idle()
     return error.connection_invalidated or state.startswith(TRANSIENT_STATES)
 
@@ -243,8 +241,6 @@ def _create_postgres_engine(url: PostgresUrl, owner: TableOwner) -> Engine:
             fix=install_command("postgres"),
             is_permanent=True,
         )
-    from celeriac.connections import postgres_engine, postgres_pool  # noqa: PLC0415 - need psycopg
-
     limits = postgres_pool.PoolLimits(
         "sql", _MAX_CONNECTIONS, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, ping_timeout_s=PING_TIMEOUT_S
     )

@@ -4,17 +4,14 @@ import errno
 import socket
 from collections.abc import Callable
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import uvicorn
+lazy from starlette.applications import Starlette
 
 from celeriac.errors import ConsoleError
 from celeriac.system.stopping import handle_stop_signals
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from starlette.applications import Starlette
 
 #: How many consecutive ports to try if no port was configured.
 _PORTS_TRIED = 10

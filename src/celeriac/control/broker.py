@@ -4,10 +4,10 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac import records
 from celeriac.app.pending_stores import PendingTasks
@@ -40,11 +40,7 @@ from celeriac.transports.generic import QueueUnavailable, inspection_unsupported
 from celeriac.transports.readings import ServerState
 from celeriac.transports.registry import open_admin, read_server
 from celeriac.transports.settings import BrokerSettings, management_url_of
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.flow.interventions.overrides import Pause
+lazy from celeriac.flow.interventions.overrides import Pause
 
 __all__ = [
     "NO_VIEW",

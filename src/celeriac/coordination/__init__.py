@@ -7,6 +7,9 @@ its expiry.
 
 from pathlib import Path
 
+lazy from sqlalchemy import inspect
+lazy from sqlalchemy.exc import DBAPIError
+
 from celeriac.connections import REDIS_SCHEMES, SQL_SCHEMES
 from celeriac.coordination.document_reader import DocumentReader, ServerDocumentReader, SQLiteDocumentReader
 from celeriac.coordination.protocol import (
@@ -19,6 +22,16 @@ from celeriac.coordination.protocol import (
 )
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
+lazy from celeriac.connections.redis import open_redis
+lazy from celeriac.connections.sql import (
+    is_transient_database_error,
+    open_connection,
+    open_engine_if_database_exists,
+    outage_reason,
+)
+lazy from celeriac.coordination.redis.store import RedisCoordination
+lazy from celeriac.coordination.sql.store import SqlCoordination
+lazy from celeriac.coordination.sql.tables import layout
 
 __all__ = [
     "ABSENT",
@@ -49,15 +62,9 @@ def open_coordination(url: str, folder: Path = Path()) -> Coordination:
     scheme = url.partition(":")[0].partition("+")[0]
     # The drivers are optional and slow to import.
     if scheme in REDIS_SCHEMES:
-        from celeriac.connections.redis import open_redis  # noqa: PLC0415
-
         open_redis(url).close()
-        from celeriac.coordination.redis.store import RedisCoordination  # noqa: PLC0415
-
         return RedisCoordination(url)
     if scheme in SQL_SCHEMES:
-        from celeriac.coordination.sql.store import SqlCoordination  # noqa: PLC0415
-
         return SqlCoordination(url, folder)
     raise CoordinationError(
         "COORD-008",
@@ -84,17 +91,6 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
     """
     if url.partition(":")[0].partition("+")[0] not in SQL_SCHEMES:
         return True
-    from sqlalchemy import inspect  # noqa: PLC0415
-    from sqlalchemy.exc import DBAPIError  # noqa: PLC0415
-
-    from celeriac.connections.sql import (  # noqa: PLC0415
-        is_transient_database_error,
-        open_connection,
-        open_engine_if_database_exists,
-        outage_reason,
-    )
-    from celeriac.coordination.sql.tables import layout  # noqa: PLC0415
-
     with open_engine_if_database_exists(url, folder, "store") as engine:
         if engine is None:
             return False

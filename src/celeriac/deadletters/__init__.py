@@ -5,30 +5,25 @@ to the database, from which `control.deadletters` replays it. Each step removes 
 source only after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
 """
 
-from typing import TYPE_CHECKING
-
-from celeriac.system.exports import lazy_exports
-
-if TYPE_CHECKING:
-    from celeriac.deadletters.call import (
-        DecodedCall,
-        StoredCall,
-        UnreadableTaskCall,
-        decode_call,
-        load_letter_call,
-    )
-    from celeriac.deadletters.edit import (
-        CallEdit,
-        edit_letter_call,
-        load_call_or_empty,
-        parse_moves,
-        parse_path_value_pairs,
-    )
-    from celeriac.deadletters.letter import letter_from_message
-    from celeriac.deadletters.lost_parts import LostChordMonitor
-    from celeriac.deadletters.publisher import LetterPublisher
-    from celeriac.deadletters.recorder import DeadLetterRecorder
-    from celeriac.records import Letter
+lazy from celeriac.deadletters.call import (
+    DecodedCall,
+    StoredCall,
+    UnreadableTaskCall,
+    decode_call,
+    load_letter_call,
+)
+lazy from celeriac.deadletters.edit import (
+    CallEdit,
+    edit_letter_call,
+    load_call_or_empty,
+    parse_moves,
+    parse_path_value_pairs,
+)
+lazy from celeriac.deadletters.letter import letter_from_message
+lazy from celeriac.deadletters.lost_parts import LostChordMonitor
+lazy from celeriac.deadletters.publisher import LetterPublisher
+lazy from celeriac.deadletters.recorder import DeadLetterRecorder
+lazy from celeriac.records import Letter
 
 __all__ = [
     "CallEdit",
@@ -47,14 +42,3 @@ __all__ = [
     "parse_moves",
     "parse_path_value_pairs",
 ]
-
-__getattr__ = lazy_exports(
-    __name__,
-    "celeriac.records",
-    ".letter",
-    ".publisher",
-    ".call",
-    ".edit",
-    ".lost_parts",
-    ".recorder",
-)

@@ -4,16 +4,14 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
+
+lazy from celery import Celery
 
 from celeriac.backends.chords import IDLE_CHORD_KEPT_S, ChordBackend
 from celeriac.deadletters.call import UnreadableTaskCall, decode_call
 from celeriac.message.wire import UNAUTHENTICATED_REASONS
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.system.janitor import Chore
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _RENEW_AFTER_S = IDLE_CHORD_KEPT_S / 2
 _RENEW_EVERY_S = 86_400.0

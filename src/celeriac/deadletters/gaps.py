@@ -2,19 +2,17 @@
 
 import json
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import states
 from kombu.utils import json as kombu_json
+lazy from celery import Celery
 
 from celeriac.deadletters.call import DecodedCall, load_letter_call
 from celeriac.deadletters.edit import CallEdit, edit_letter_call
 from celeriac.errors import LetterError
 from celeriac.records import Letter
 from celeriac.redaction import shell_quote
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The reason of dead letters that contain placeholders.
 INCOMPLETE = "incomplete"

@@ -3,16 +3,15 @@
 import hashlib
 import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
+
+lazy from kombu.message import Message
 
 from celeriac.message import TaskMessage, wire
 from celeriac.records import Letter, escape_for_storage
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.units import truncate, valid_timestamp
-
-if TYPE_CHECKING:
-    from kombu.message import Message
 
 NAME_CHARS_MAX = 512
 ID_CHARS_MAX = 64

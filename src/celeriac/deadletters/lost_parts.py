@@ -11,10 +11,11 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from celery import states
 from celery.exceptions import ChordError
+lazy from celery import Celery
 
 from celeriac.backends.chord_manifests import ChordManifest, decode_manifest
 from celeriac.backends.chords import (
@@ -38,9 +39,6 @@ from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.generic import inspection_unsupported_error
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The number of checks in each `lost_after` period.
 _CHECKS_PER_PERIOD = 5

@@ -19,6 +19,7 @@ from celeriac.records import schema as records
 from celeriac.records.letter_totals import installation_statements
 from celeriac.records.tables import TABLES as RECORDS_TABLES
 from celeriac.transports.registry import load_database_driver
+lazy from celeriac.backends import postgres_database
 
 _DIALECT = make_url("postgresql+psycopg://").get_dialect()()
 _ADDRESS_PARAMETERS = ("host", "port", "dbname", "service")
@@ -101,8 +102,6 @@ def _create_tables_sql_for_store(plan: Plan, store: str, url: PostgresUrl) -> st
     if store == "broker":
         return load_database_driver(_find_database_broker(plan) or "").schema_sql(url)
     if store == "results":
-        from celeriac.backends import postgres_database  # noqa: PLC0415 - needs psycopg
-
         return postgres_database.schema_sql(url)
     if store == "state":
         versions = url.qualified_table_name("alembic_version")

@@ -7,7 +7,9 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
@@ -29,9 +31,6 @@ from celeriac.records.stats import AttemptTiming, StatsPeriod, StatsRow, StatsSt
 from celeriac.records.tally import AttemptTotals
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 T = TypeVar("T")
 _MAX_TIMINGS, _MAX_SCANNED, _MAX_WAITING = 20_000, 5000, 20_000

@@ -3,11 +3,14 @@
 import threading
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kombu.entity import Queue
 from kombu.exceptions import OperationalError
 from kombu.messaging import Consumer
+lazy from celery import Celery
+lazy from kombu.connection import Connection
+lazy from kombu.message import Message
 
 from celeriac import events
 from celeriac.errors import BrokerUnavailable, RecordsError, RecordsUnavailable
@@ -19,13 +22,7 @@ from celeriac.system.backoff import Backoff
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.janitor import Chore, get_janitor
 from celeriac.transports.driver import channel_extensions_or_default
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from kombu.connection import Connection
-    from kombu.message import Message
-
-    from celeriac.records import RunStore
+lazy from celeriac.records import RunStore
 
 #: Events are written in one transaction when there are `BATCH_MAX` of them, or after `GATHER_S` seconds.
 BATCH_MAX = 2000

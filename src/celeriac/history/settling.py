@@ -5,19 +5,15 @@ do not run again, and only the result backend knows that they have ended.
 """
 
 import time
-from typing import TYPE_CHECKING
 
 from celery import states
+lazy from celery import Celery
 
 from celeriac.payloads.results import reading_summaries
 from celeriac.records import Run, RunEvent, RunFilter, RunRecord, RunState
 from celeriac.system.deadlines import deadline
 from celeriac.units import parse_timestamp
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.records import RunStore
+lazy from celeriac.records import RunStore
 
 SETTLE_EVERY_S = 5.0
 #: A live worker reports an end within this time.

@@ -59,7 +59,7 @@ class EventStream:
             else:
                 return
 
-    async def achunks(self) -> AsyncGenerator[bytes, None]:
+    async def achunks(self) -> AsyncGenerator[bytes]:
         """Yield the body in an event loop."""
         yield self._opening
         while self.status == 200:

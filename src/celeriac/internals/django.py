@@ -2,6 +2,9 @@
 
 from typing import Any
 
+lazy from django.conf import settings
+lazy from django.db import connections
+
 
 def aliases_in_transaction() -> list[str]:
     """Return the databases on which this thread has an atomic block open. Those of a `TestCase` do not count."""
@@ -18,9 +21,6 @@ def is_in_test_transaction() -> bool:
 
 
 def _open_connections() -> list[Any]:
-    from django.conf import settings  # noqa: PLC0415 - Django is optional
-    from django.db import connections  # noqa: PLC0415
-
     return list(connections.all(initialized_only=True)) if settings.configured else []
 
 

@@ -16,12 +16,10 @@ same message as before, so only its broker can tell that it may have run (`worke
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from celeriac.message import wire
-
-if TYPE_CHECKING:
-    from celeriac.message.task import TaskMessage
+lazy from celeriac.message.task import TaskMessage
 
 #: A message with one of these has its call's name, or follows a message that had none.
 _NAMED_OR_LATER = frozenset(

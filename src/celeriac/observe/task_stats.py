@@ -2,15 +2,12 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from celeriac.message.user_data import Public
 from celeriac.records.tally import AttemptTotals, Histogram
-
-if TYPE_CHECKING:
-    from celeriac.records.stats import StatsRow
+lazy from celeriac.records.stats import StatsRow
 
 
 class Percentiles(msgspec.Struct, frozen=True):

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, NotRequired, TypedDict
 
 from celery import signals
 from celery.concurrency import get_implementation
+lazy import psutil
 
 from celeriac.plan.executors import executor_of_pool_class
 from celeriac.system.posix import IS_POSIX
@@ -215,8 +216,6 @@ def private_memory_bytes(pid: int) -> int:
             return 0
         size_bytes = (resident - shared) * mmap.PAGESIZE
     else:
-        import psutil  # noqa: PLC0415 - workers on Linux do not need it
-
         try:
             size_bytes = int(psutil.Process(pid).memory_info().rss)
         except psutil.Error:

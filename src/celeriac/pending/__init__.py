@@ -3,8 +3,6 @@
 Every store's implementation is in `celeriac.app.pending_stores`.
 """
 
-from typing import TYPE_CHECKING
-
 from celeriac.pending.states import BlockedReason, FinishedState, PendingState
 from celeriac.pending.store import (
     PendingCount,
@@ -15,17 +13,14 @@ from celeriac.pending.store import (
     TaskFilter,
     UnsupportedOperation,
 )
-from celeriac.system.exports import lazy_exports
-
-if TYPE_CHECKING:
-    from celeriac.pending.results import (
-        PendingCounts,
-        TaskExportResult,
-        TaskLookupResult,
-        TaskRemovalResult,
-        TaskScanResult,
-        UnavailableStore,
-    )
+lazy from celeriac.pending.results import (
+    PendingCounts,
+    TaskExportResult,
+    TaskLookupResult,
+    TaskRemovalResult,
+    TaskScanResult,
+    UnavailableStore,
+)
 
 __all__ = [
     "BlockedReason",
@@ -47,4 +42,3 @@ __all__ = [
 ]
 
 # A process that only sends never searches the stores.
-__getattr__ = lazy_exports(__name__, ".results")

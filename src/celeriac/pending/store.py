@@ -1,9 +1,10 @@
 """The `PendingStore` protocol and the records that it exchanges."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal, Protocol
+from typing import Any, Literal, Protocol
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.errors import BrokerError
 from celeriac.message import TaskMessage
@@ -11,9 +12,6 @@ from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import Keyed, Public
 from celeriac.message.wire import MessageFilter, Preview
 from celeriac.pending.states import BlockedReason, PendingState
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: Selects tasks by id, name and age. `TaskFilter()` selects all of them.
 TaskFilter = MessageFilter

@@ -7,10 +7,9 @@ and the command line registers a function that loads the app, so that all of the
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-if TYPE_CHECKING:
-    from celeriac.plan.model import Plan
+lazy from celeriac.plan.model import Plan
 
 Settings = Mapping[str, Any]
 Owner = TypeVar("Owner")

@@ -4,14 +4,12 @@ To add a store, add it to `STORES`, and give it a probe in `celeriac.control.sto
 """
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 from urllib.parse import unquote
 
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.system.patterns import LazyPattern
-
-if TYPE_CHECKING:
-    from celeriac.plan.model import Plan
+lazy from celeriac.plan.model import Plan
 
 StoreName = Literal["broker", "results", "state", "coordination", "outbox", "spool", "payloads"]
 #: "server": all hosts share it, which a file cannot provide. "volume": all hosts share it, as a server or as a mounted

@@ -13,14 +13,7 @@ Alternatives that were rejected:
 - kombu's `Producer.batch` publishes one by one on RabbitMQ, and does not report what was sent before a failure.
 """
 
-from typing import TYPE_CHECKING
-
-from celeriac.system.exports import lazy_exports
-
-if TYPE_CHECKING:
-    from celeriac.publish.bulk import send_many
-    from celeriac.publish.errors import NotSent, PartlySent
+lazy from celeriac.publish.bulk import send_many
+lazy from celeriac.publish.errors import NotSent, PartlySent
 
 __all__ = ["NotSent", "PartlySent", "send_many"]
-
-__getattr__ = lazy_exports(__name__, ".errors", ".bulk")

@@ -1,8 +1,7 @@
 """The first part of encoding if the plan has `[payloads]`: a large body is stored, and a stub takes its place."""
 
-from typing import TYPE_CHECKING
-
 from kombu.serialization import dumps, registry
+lazy from celery import Celery
 
 from celeriac.errors import PayloadsUnavailable
 from celeriac.message import TaskMessage, stubs
@@ -11,9 +10,6 @@ from celeriac.payloads.calls import load_call, store_call
 from celeriac.payloads.store import is_in_worker_task, is_sole_owner
 from celeriac.publish.errors import NotSent
 from celeriac.publish.validation import require_valid_task_before_protection
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def serialize_or_store(

@@ -1,15 +1,12 @@
 """Sends the tasks that a stopping worker of 0.7 has left in a spool that the plan does not declare."""
 
-from typing import TYPE_CHECKING
+lazy from celery import Celery
 
 from celeriac.events import emit
 from celeriac.publish.draining import SpoolForwarder
 from celeriac.publish.errors import NotSent
 from celeriac.publish.spool import Spool
 from celeriac.runtime import find_runtime
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def forward_rescued(app: Celery) -> None:

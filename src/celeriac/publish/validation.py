@@ -1,10 +1,11 @@
 """Checks on outgoing tasks: their validity and size, and the encryption and signing that the plan specifies."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kombu.exceptions import DecodeError, EncodeError
 from kombu.serialization import dumps, loads
 from kombu.utils import json
+lazy from celery import Celery
 
 from celeriac.errors import SendingError
 from celeriac.internals.kombu import Producer
@@ -20,9 +21,6 @@ from celeriac.message.validation import (
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def is_task_message(body: Any, headers: dict[str, Any]) -> bool:

@@ -5,8 +5,6 @@ rows, newest first. The schema is migrated automatically. Failures raise `Record
 a retry may succeed.
 """
 
-from typing import TYPE_CHECKING
-
 from celeriac.records.letter import (
     FailureSummary,
     Letter,
@@ -38,14 +36,10 @@ from celeriac.records.run import (
     sort_events,
     without_blocked_starts,
 )
-from celeriac.system.exports import lazy_exports
-
-if TYPE_CHECKING:
-    from celeriac.records.audit import AuditEntry, AuditLog
-    from celeriac.records.database import PRUNED_AT_ONCE
-    from celeriac.records.letters import DeadLetterStore
-    from celeriac.records.runs import RunStore
-
+lazy from celeriac.records.audit import AuditEntry, AuditLog
+lazy from celeriac.records.database import PRUNED_AT_ONCE
+lazy from celeriac.records.letters import DeadLetterStore
+lazy from celeriac.records.runs import RunStore
 
 __all__ = [
     "COUNTED_MAX",
@@ -83,4 +77,3 @@ __all__ = [
 ]
 
 # These need SQLAlchemy. Workers create dead letters, but never read the records.
-__getattr__ = lazy_exports(__name__, ".database", ".audit", ".letters", ".runs")

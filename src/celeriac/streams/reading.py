@@ -274,7 +274,7 @@ class StreamReader:
             if self._is_value(event):
                 yield event.value
 
-    async def __aiter__(self) -> AsyncGenerator[Any, None]:
+    async def __aiter__(self) -> AsyncGenerator[Any]:
         async with aclosing(self.aevents()) as events:
             async for event in events:
                 if self._is_value(event):
@@ -290,7 +290,7 @@ class StreamReader:
                     left_s = self._time_left_s(give_up_at)
             yield self._take()
 
-    async def aevents(self) -> AsyncGenerator[StreamEvent, None]:
+    async def aevents(self) -> AsyncGenerator[StreamEvent]:
         """Yield the events in an event loop. No thread is occupied while the stream is quiet."""
         cursor, loop, changed = self._cursor, asyncio.get_running_loop(), asyncio.Event()
         pushed: deque[Stored | None] = deque(maxlen=_MAX_PUSHED)

@@ -3,15 +3,14 @@
 import time
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from celeriac.plan import Plan, Process, worker_process
 from celeriac.plan.workers import expected_concurrency
 from celeriac_probe import heartbeats
-
-if TYPE_CHECKING:
-    from celeriac.app.services.backlog_polling import QueueBacklogPoller
-    from celeriac.executors.autoscale import ScalingController, ScalingDecision
+lazy from celeriac.app import create_app
+lazy from celeriac.app.services.backlog_polling import QueueBacklogPoller, max_wait_seconds_by_queue
+lazy from celeriac.executors.autoscale import ScalingBounds, ScalingController, ScalingDecision
+lazy from celeriac.observe.heartbeat import heartbeats_folder
 
 
 class AutoscaledPool:
@@ -36,8 +35,6 @@ class AutoscaledPool:
             watcher: Supplies the queue lengths.
             workers: The names of the pool's workers that are not draining.
         """
-        from celeriac.executors.autoscale import ScalingBounds  # noqa: PLC0415 - only needed for autoscaled pools
-
         snapshot = watcher.latest_snapshot()
         if snapshot is None:
             return None
@@ -80,11 +77,6 @@ def set_up_pool_autoscaling(plan: Plan, names: Iterable[str]) -> AutoscaledPoolG
     pool_names = list(names)
     if not pool_names:
         return None
-    from celeriac.app import create_app  # noqa: PLC0415 - `up` only imports Celery if it must
-    from celeriac.app.services.backlog_polling import QueueBacklogPoller, max_wait_seconds_by_queue  # noqa: PLC0415
-    from celeriac.executors.autoscale import ScalingController  # noqa: PLC0415
-    from celeriac.observe.heartbeat import heartbeats_folder  # noqa: PLC0415
-
     queues = list(dict.fromkeys(queue for name in pool_names for queue in plan.pools[name].queues))
     pools = [
         AutoscaledPool(

@@ -31,6 +31,7 @@ from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAnd
 from celeriac.system.deadlines import start_call
 from celeriac.system.death_log import DeathLog
 from celeriac_probe import heartbeats
+lazy from celeriac.supervise.reload import watch_code_and_plan_changes
 
 #: Stop the notifier before it can report the shutdown, then producers, the recorder after the workers' last dead
 #: letters, and monitoring last.
@@ -394,8 +395,6 @@ class Supervisor:
         return [DRAIN_ORDER[:after_workers], DRAIN_ORDER[after_workers:]]
 
     async def _reload_on_file_changes(self, reload: ReloadSettings) -> None:
-        from celeriac.supervise.reload import watch_code_and_plan_changes  # noqa: PLC0415 - slow to import, and only needed for --reload
-
         async for edited in watch_code_and_plan_changes(self._folder, reload.plan):
             processes: Sequence[Process] | None = None
             if edited == "plan":

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
+lazy import ctypes
 
 
 @dataclass(slots=True, eq=False)
@@ -44,8 +45,6 @@ def boot_id() -> str:
 
 
 def _macos_boot_id() -> str:
-    import ctypes  # noqa: PLC0415 - only needed on macOS
-
     value = ctypes.create_string_buffer(64)
     size = ctypes.c_size_t(len(value))
     sysctl = ctypes.CDLL(None, use_errno=True).sysctlbyname

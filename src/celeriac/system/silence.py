@@ -8,6 +8,8 @@ from collections.abc import Hashable
 
 from celeriac.system.deadlines import time_left_s
 from celeriac.system.stopping import has_received_stop_signal
+lazy from celeriac.system.pool_process import SLOT
+lazy from celeriac.system.running_tasks import RUNNING
 
 #: How long a stopping process waits for a silent server. One reply restores the usual timeout.
 STOPPING_TIMEOUT_S = 0.3
@@ -39,14 +41,9 @@ def is_given_up(server: Hashable) -> bool:
 
 def is_stopping() -> bool:
     """Return whether this process, or the worker that it belongs to, has been told to stop and runs no more tasks."""
-    from celeriac.system.pool_process import SLOT  # noqa: PLC0415 - imports Celery
-    from celeriac.system.running_tasks import RUNNING  # noqa: PLC0415
-
     return (has_received_stop_signal() or SLOT.is_worker_stopping) and not RUNNING.has_any
 
 
 def is_storing_last_outcome() -> bool:
     """Return whether a stopping worker's last task has just ended, so that the usual timeouts still apply."""
-    from celeriac.system.running_tasks import RUNNING  # noqa: PLC0415 - imports Celery
-
     return RUNNING.idle_s < _LAST_OUTCOME_S

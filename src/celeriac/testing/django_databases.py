@@ -10,6 +10,12 @@ from typing import Any
 from unittest.mock import patch
 
 import msgspec
+lazy from asgiref.sync import AsyncToSync
+lazy from django.conf import settings
+lazy from django.core import mail
+lazy from django.db import connections
+lazy from django.db.backends.base.base import BaseDatabaseWrapper
+lazy from django.test.utils import setup_test_environment
 
 from celeriac.errors import TestingError
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
@@ -42,10 +48,6 @@ def describe_django_test() -> DjangoTest | None:
     """Return the state of Django in this process, or None if it is not in use."""
     if not is_django_configured():
         return None
-    from django.conf import settings  # noqa: PLC0415 - Django is optional
-    from django.core import mail  # noqa: PLC0415
-    from django.db import connections  # noqa: PLC0415
-
     return DjangoTest(
         settings_module=settings.SETTINGS_MODULE or os.environ.get(DJANGO_SETTINGS_VARIABLE),
         databases={alias: _location_of(connections[alias].settings_dict) for alias in connections},
@@ -60,10 +62,6 @@ def joining_django_test(test: DjangoTest | None) -> Iterator[None]:
         yield
         return
     os.environ[DJANGO_SETTINGS_VARIABLE] = test.settings_module
-    from django.db import connections  # noqa: PLC0415 - Django is optional
-    from django.db.backends.base.base import BaseDatabaseWrapper  # noqa: PLC0415
-    from django.test.utils import setup_test_environment  # noqa: PLC0415
-
     refusals = {}
     for alias, own in connections.settings.items():
         location = test.databases.get(alias, _location_of(own))
@@ -128,9 +126,6 @@ async def _using_callers_connections() -> AsyncIterator[None]:
     if not _needs_callers_connections():
         yield
         return
-    from asgiref.sync import AsyncToSync  # noqa: PLC0415 - Django is optional
-    from django.db import connections  # noqa: PLC0415
-
     with outside_event_loop():
         shared = connections.all()
 
@@ -153,8 +148,6 @@ async def _using_callers_connections() -> AsyncIterator[None]:
 def _needs_callers_connections() -> bool:
     if not is_django_configured():
         return False
-    from asgiref.sync import AsyncToSync  # noqa: PLC0415 - Django is optional
-
     # An async test sends its queries to the thread that has the test's connections, which cannot wait for itself.
     executor = getattr(AsyncToSync.executors, "current", None)
     if getattr(executor, "_work_thread", None) is threading.current_thread():

@@ -1,10 +1,9 @@
 """The interface of a transport whose server has settings that can repeat or discard tasks."""
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
-if TYPE_CHECKING:
-    from celeriac.plan import Plan
+lazy from celeriac.plan import Plan
 
 
 @runtime_checkable

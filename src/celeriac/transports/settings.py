@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
@@ -13,9 +15,6 @@ from celeriac.plan.effective import effective_celery_settings
 from celeriac.plan.report import raise_errors
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The arguments of kombu's Connection, and the settings from which Celery fills them.
 _ARGUMENTS = {

@@ -2,17 +2,15 @@
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import counted_retries
 from celeriac.message.codec import body_to_bytes
 from celeriac.security import message_guard_of
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.transports.driver import EditableChannel
+lazy from celeriac.transports.driver import EditableChannel
 
 
 def with_new_eta(app: Celery, message: Any, due_at: float) -> TaskMessage:

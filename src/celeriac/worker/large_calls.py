@@ -1,8 +1,10 @@
 """What a worker's main process does with a call that is stored by reference."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.app.task import Context
+lazy from celery import Celery
+lazy from kombu.message import Message
 
 from celeriac.backends.buffer import BUFFER
 from celeriac.events import emit
@@ -11,10 +13,6 @@ from celeriac.message import TaskMessage
 from celeriac.payloads.calls import load_call_briefly, not_loaded
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
 from celeriac.tasks.outcomes import Continued, Failed, Ignored, Outcome, Revoked, Succeeded
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from kombu.message import Message
 
 
 class StoredCallContext(Context):

@@ -6,7 +6,9 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
+
+lazy from celery import Celery
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
@@ -17,9 +19,6 @@ from celeriac.transports.driver import RunIdStore
 from celeriac.transports.registry import driver_of
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.run_ids import RunKind, Runs
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 T = TypeVar("T")
 

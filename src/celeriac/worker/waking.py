@@ -3,7 +3,9 @@
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.flow.senders.booking import MIN_BOOKED
 from celeriac.flow.throttling.rates import SharedRateLimiter
@@ -11,9 +13,6 @@ from celeriac.message import TaskMessage
 from celeriac.message.wire import MessageFilter
 from celeriac.runtime import flow_of
 from celeriac.worker.delayed import with_new_eta
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: Keeps woken tasks in order on a broker that stores due times in milliseconds.
 _WAKE_INTERVAL_S = 0.002

@@ -1,6 +1,5 @@
 """Which start checks a process has passed. The checks themselves are imported only when they first run."""
 
-# ruff: noqa: PLC0415 - many processes of an application never use a task
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,6 +8,9 @@ from celery import Celery
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.plan.stores import StoreName
 from celeriac.runtime import Role, configured_plan, start_checks_of
+lazy from celeriac.app.checks.local_files import list_coordinated_tasks
+lazy from celeriac.app.checks.startup import run_checks
+lazy from celeriac.app.deployment.store_record import StoreRecord
 
 #: How long a process that is not sending a task waits for each server.
 _TIMEOUT_S = 3.0
@@ -31,8 +33,6 @@ class ProcessChecks:
         return bool(self._passed)
 
     def require(self, app: Celery, role: Role, timeout_s: float = _TIMEOUT_S) -> None:
-        from celeriac.app.checks.startup import run_checks
-
         if role not in self._passed:
             run_checks(app, role, self.list_needed_stores(app, role), timeout_s)
             self._passed.add(role)
@@ -42,15 +42,11 @@ class ProcessChecks:
             return
         plan = configured_plan(app)
         if is_host_local_store(plan.results) and not is_host_local_store(plan.broker):
-            from celeriac.app.deployment.store_record import StoreRecord
-
             if error := StoreRecord(plan).compare("results", is_needed=True):
                 raise error
         self._has_checked_results = True
 
     def list_needed_stores(self, app: Celery, role: Role) -> Iterator[StoreName]:
-        from celeriac.app.checks.local_files import list_coordinated_tasks
-
         if role == "recorder":
             yield "state"
         if role == "beat" or (role == "worker" and list_coordinated_tasks(configured_plan(app), app)):

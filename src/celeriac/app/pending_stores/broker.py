@@ -4,11 +4,12 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.revoking import ConsumedMessage, FetchedKombuMessage, make_revoke_callback
 from celeriac.app.pending_stores.transfer import move_messages_between_brokers
@@ -41,9 +42,6 @@ from celeriac.transports.generic import broker_unreachable_error, summarize_erro
 from celeriac.transports.payload import eta_if_in_future
 from celeriac.transports.registry import load_driver, open_admin
 from celeriac.transports.settings import BrokerSettings
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _TIMEOUT_S = 10.0
 #: How long a message that is marked as revoked stays hidden from workers while its result is stored.

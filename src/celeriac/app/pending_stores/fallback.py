@@ -4,9 +4,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.blocked import BlockedTaskStore
 from celeriac.app.pending_stores.broker import BrokerPendingStore
@@ -28,9 +28,6 @@ from celeriac.pending import (
 from celeriac.plan import Plan
 from celeriac.redaction import redacted
 from celeriac.system.alive import process_may_be_alive
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: This broker is often down, and a process that polls should not wait for its timeout every time.
 _RETRY_AFTER_S = 30.0

@@ -1,9 +1,10 @@
 """Workers forward the tasks that were left in a fallback broker while the preferred broker was unavailable."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery import bootsteps
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.fallback import InactiveBrokerStore
 from celeriac.app.pending_stores.registry import PendingTasks
@@ -11,9 +12,6 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.redaction import redacted
 from celeriac.system.loops import BackgroundLoop
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _INTERVAL_S = 5.0
 

@@ -1,16 +1,14 @@
 """Repeated counts of pending tasks for a long-running process, with a deadline for each store."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.registry import PendingTasks
 from celeriac.errors import BrokerUnavailable
 from celeriac.observe.metrics.sources import TimeLimitedSource
 from celeriac.pending import PendingCounts, UnavailableStore
 from celeriac.plan import Plan
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def count_ready_tasks(plan: Plan, app: Celery) -> PendingCounts:

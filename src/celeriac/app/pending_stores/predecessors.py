@@ -10,7 +10,9 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.registry import PendingTasks
 from celeriac.errors import CeleriacError
@@ -22,9 +24,6 @@ from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import OUTCOME_TTL, TaskDependencyTracker
 from celeriac.message import TaskMessage, wire
 from celeriac.pending import UnsupportedOperation
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: A task that is on its way between two stores can be missed by one search, but not by two that are this far apart.
 _SEARCH_EVERY_S = 30.0

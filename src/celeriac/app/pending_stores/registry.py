@@ -4,7 +4,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from typing import TYPE_CHECKING, Self
+from typing import Self
+
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.blocked import BlockedTaskStore
 from celeriac.app.pending_stores.broker import BrokerPendingStore
@@ -30,9 +32,6 @@ from celeriac.publish.amqp import open_spool
 from celeriac.runtime import runtime_of
 from celeriac.worker.revoking import give_up_starts
 from celeriac.worker.waking import UnusedStarts
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: Tasks move between stores during a removal, for example when revoking one task unblocks the next.
 _MAX_REMOVAL_PASSES = 3

@@ -1,7 +1,9 @@
 """The `Revoke` callback, which records the tasks that a store is about to delete as revoked."""
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.errors import CeleriacError, ResultsUnavailable
 from celeriac.message import TaskMessage
@@ -10,9 +12,6 @@ from celeriac.pending import Revoke, StoredMessage
 from celeriac.transports.generic import summarize_error
 from celeriac.worker.revoking import record_messages_as_revoked
 from celeriac.worker.waking import UnusedStarts
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class FetchedKombuMessage(TaskMessage):

@@ -6,10 +6,13 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from kombu.entity import Queue
 from msgspec.structs import replace
+lazy from celery import Celery
+lazy from django.core.exceptions import ImproperlyConfigured
+lazy from django.utils.connection import ConnectionDoesNotExist
 
 from celeriac.errors import CeleriacError, SendingError
 from celeriac.message import TaskMessage
@@ -27,11 +30,9 @@ from celeriac.publish.draining import (
 from celeriac.publish.spool import SpoolRecord
 from celeriac.runtime import runtime_of
 from celeriac.transports.generic import broker_unreachable_error
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.publish.outbox.store import Outbox
+lazy from celeriac.publish.outbox.databases import DJANGO
+lazy from celeriac.publish.outbox.sequences import find_quarantined_predecessor
+lazy from celeriac.publish.outbox.store import Outbox
 
 #: The queue under which the tasks of a damaged record are counted.
 UNKNOWN_QUEUE = "(unreadable)"
@@ -296,8 +297,6 @@ class _OutboxTable(_UnpublishedTaskStore):
 
     def find(self, task_id: str) -> PendingTask | None:
         # Only projects with an outbox pay for importing SQLAlchemy.
-        from celeriac.publish.outbox.sequences import find_quarantined_predecessor  # noqa: PLC0415
-
         task = super().find(task_id)
         if task is None:
             return None
@@ -338,14 +337,8 @@ class _OutboxTable(_UnpublishedTaskStore):
 def open_outbox(plan: Plan, url: str | None, load: Callable[[], Celery]) -> Outbox:
     """Return one of the plan's outbox tables. If it is in a Django database, call `load` first to set up Django."""
     # Only projects with an outbox pay for importing SQLAlchemy.
-    from celeriac.publish.outbox.databases import DJANGO  # noqa: PLC0415
-    from celeriac.publish.outbox.store import Outbox  # noqa: PLC0415
-
     if (url or "").startswith(DJANGO):
         load()
-        from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415
-        from django.utils.connection import ConnectionDoesNotExist  # noqa: PLC0415
-
         try:
             return Outbox(plan, url)
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:

@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from hashlib import sha1
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kombu.entity import Queue
 from kombu.exceptions import KombuError
 from kombu.messaging import Consumer
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.revoking import FetchedKombuMessage
 from celeriac.deadletters.publisher import dead_letter_queue
@@ -27,9 +28,6 @@ from celeriac.transports.generic import summarize_error
 from celeriac.transports.payload import remove_delivery_history_headers
 from celeriac.units import format_count
 from celeriac.worker.crashes import unfinished_delivery_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _BATCH_SIZE = 500
 #: The broker is asked whether the queues are empty when no message has arrived for this long.

@@ -8,6 +8,7 @@ import celery
 import msgspec
 from celery.worker import state
 from celery.worker.control import inspect_command
+lazy import psutil
 
 from celeriac import __version__, events
 from celeriac.executors import stacks
@@ -52,8 +53,6 @@ def report_worker_versions_and_memory(
             errors=worker_errors.latest_errors(),
         )
         return {"vitals": msgspec.to_builtins(report)}
-    import psutil  # noqa: PLC0415 - most workers are never asked
-
     main, memory_bytes = psutil.Process(), 0
     for process in (main, *main.children(recursive=True)):
         with suppress(psutil.Error):

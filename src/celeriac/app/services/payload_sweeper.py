@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from contextlib import closing
 from enum import Enum
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import uuid4
 
 import msgspec
 from celery import states
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.registry import PendingTasks
 from celeriac.coordination.documents import overwrite_document
@@ -29,10 +30,6 @@ from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.runtime import configured_plan
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.transports.admin import DELAYED
-
-if TYPE_CHECKING:
-    from celery import Celery
-
 
 #: When tasks last began to leave this deployment. With a `Note.deployment`, `_MOVED_FROM` is when all of that one's had
 #: left for this one, and `_MOVED_TO` is when that one, which may share this coordination store, was the target.

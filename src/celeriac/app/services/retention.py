@@ -12,6 +12,7 @@ from celeriac.payloads import payload_store_of
 from celeriac.runtime import flow_of
 from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
+lazy from celeriac.app.services.payload_sweeper import PayloadSweeper
 
 _SHORTEST_INTERVAL_S, _LONGEST_INTERVAL_S = 5.0, 60.0
 
@@ -39,8 +40,6 @@ def _coordination_chores(app: Celery) -> Iterator[Chore]:
 
 def _payload_chores(app: Celery) -> Iterator[Chore]:
     if (store := payload_store_of(app)) is not None:
-        from celeriac.app.services.payload_sweeper import PayloadSweeper  # noqa: PLC0415 - it imports SQLAlchemy
-
         yield Chore("payloads", PayloadSweeper(app, store).advance, store.settings.grace.total_seconds())
 
 

@@ -5,6 +5,7 @@ from celery import Celery
 from celeriac.flow import FlowControl
 from celeriac.flow.search import PendingSearch
 from celeriac.plan import Plan
+lazy from celeriac.app.pending_stores.predecessors import LostDependencyDetector
 
 
 def create_flow_control(plan: Plan, app: Celery) -> FlowControl:
@@ -12,8 +13,6 @@ def create_flow_control(plan: Plan, app: Celery) -> FlowControl:
 
     def open_search() -> PendingSearch:
         # A process that only sends rarely searches, so it does not import the stores of pending tasks.
-        from celeriac.app.pending_stores.predecessors import LostDependencyDetector  # noqa: PLC0415
-
         return LostDependencyDetector(app)
 
     return FlowControl(plan, app=app, open_search=open_search)

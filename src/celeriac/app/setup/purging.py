@@ -13,6 +13,7 @@ from celeriac.events import emit
 from celeriac.flow import get_flow_control
 from celeriac.message.wire import MessageFilter
 from celeriac.transports.purging import PURGE_OBSERVERS
+lazy from celeriac.worker.revoking import record_messages_as_revoked
 
 #: How long the calls are hidden from workers. If the purge fails, a worker then revokes them.
 _HIDE_FOR_S = 60
@@ -39,8 +40,6 @@ class _OrderedCallRevoker:
         yield
         if taken:
             # A process that only sends does not load the worker's modules.
-            from celeriac.worker.revoking import record_messages_as_revoked  # noqa: PLC0415
-
             record_messages_as_revoked(self._app, taken)
 
     def _ordered_tasks(self, channel: Any) -> set[str]:

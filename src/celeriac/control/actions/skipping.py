@@ -2,10 +2,10 @@
 
 from collections.abc import Collection, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import msgspec
 from celery import states
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
@@ -24,9 +24,6 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class AwaitedCall(msgspec.Struct, frozen=True, kw_only=True):

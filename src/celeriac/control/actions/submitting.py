@@ -1,7 +1,10 @@
 """Sends a task on a user's behalf."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from celery import Celery
+lazy from celery.result import AsyncResult
 
 from celeriac.control.acting import audited_action
 from celeriac.errors import ConsoleError
@@ -9,10 +12,6 @@ from celeriac.internals.sending import describe_argument_mismatch
 from celeriac.plan import Plan
 from celeriac.publish import send_many
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
-    from celery.result import AsyncResult
 
 #: The number of calls that `submit_many` sends at a time.
 BATCH_SIZE = 500

@@ -1,10 +1,10 @@
 """Cancels what an id stands for: a task, or the unfinished tasks of a chain, a group or a chord."""
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 from celery.states import READY_STATES, SUCCESS
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
@@ -25,9 +25,6 @@ from celeriac.plan import Plan
 from celeriac.schedule.sending import has_result_backend
 from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: A canvas advances while it is being searched, so one search can miss a task that is being sent.
 _CANVAS_SEARCHES = 2

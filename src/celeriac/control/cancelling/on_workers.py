@@ -2,9 +2,10 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from celery.states import FAILURE
+lazy from celery import Celery
 
 from celeriac.control.cancelling.lookups import read_result_state
 from celeriac.control.fleet.worker_queries import REPLY_TIMEOUT_S, open_remote_control
@@ -15,9 +16,6 @@ from celeriac.plan import Plan
 from celeriac.runtime import flow_of
 from celeriac.units import format_names
 from celeriac.worker.cancelled_canvases import CANVASES, build_revoke_arguments
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _MAX_WORKERS_NAMED = 3
 

@@ -1,9 +1,9 @@
 """Removes all waiting tasks of a queue, from every store."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.acting import audited_action
@@ -17,9 +17,6 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def count_purgeable_tasks(plan: Plan, app: Celery, queue: str) -> int:

@@ -4,10 +4,12 @@ A restored records database lists a letter as unresolved although it has been re
 coordination store remember that replay, and would reject another one with the same generation as outdated.
 """
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy from collections.abc import Iterable
 
 from celery import states
 from celery.app.task import Context
+lazy from celery import Celery
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.order import MAX_COUNT, ResultWriteDecision, writing_attempt
@@ -19,11 +21,6 @@ from celeriac.records import Letter
 from celeriac.runtime import flow_of
 from celeriac.steps.journals.claiming import DeliveredCall, find_journal
 from celeriac.steps.journals.documents import JournalStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from celery import Celery
 
 _MAX_SKIPPED_GENERATIONS = 1000
 _HIGHEST_COUNT = 10**14

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Collection
 from contextlib import closing
-from typing import TYPE_CHECKING
+
+lazy from celery import Celery
 
 from celeriac.control.deadletters.lookup import get_letter_or_raise
 from celeriac.deadletters.ordering import continue_key, find_holds
@@ -13,9 +14,6 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.ordered.ordering import LetterHolds
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def continue_ordered_keys(

@@ -4,11 +4,12 @@ import base64
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from kombu.exceptions import OperationalError
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.app.deployment.store_record import StoreRecord
 from celeriac.control.acting import (
@@ -50,9 +51,6 @@ from celeriac.runtime import make_dead_letter_callback
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.tasks.pickled import pickle_mismatch
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _PAGE_SIZE = 200
 _CATCH_UP_S = 5.0

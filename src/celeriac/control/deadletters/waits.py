@@ -1,8 +1,7 @@
 """Makes the replay of a task that has waited in vain, with `after=` or `wait_for`, wait again."""
 
-from typing import TYPE_CHECKING
-
 from celery import states
+lazy from celery import Celery
 
 from celeriac.control.deadletters.family import is_trusted, read_newest_letters
 from celeriac.deadletters.call import read_canvas
@@ -14,9 +13,6 @@ from celeriac.message.dependencies import split_event
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.records.letter import OPEN
 from celeriac.steps.children.reports import later_steps
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: How many letters are searched for one that precedes a task in a workflow.
 _MAX_SEARCHED = 1000

@@ -3,10 +3,10 @@
 import time
 from collections.abc import Collection, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import msgspec
 from celery.states import FAILURE, PROPAGATE_STATES, REVOKED
+lazy from celery import Celery
 
 from celeriac.backends.chords import ChordBackend
 from celeriac.control import cancelling
@@ -31,11 +31,7 @@ from celeriac.records import AuditLog, DeadLetterStore, LetterFilter, RunStore
 from celeriac.schedule.sending import has_result_backend
 from celeriac.steps.journals.administration import find_unfinished
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.plan import Plan
+lazy from celeriac.plan import Plan
 
 #: The time in which a task's events reach the history. A worker and the recorder each gather them for a moment.
 _RECORDING_DELAY_S = 2.0

@@ -3,7 +3,9 @@
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from celery import Celery
 
 from celeriac.control.scheduling.schedules import ScheduleService
 from celeriac.errors import CeleriacError
@@ -12,9 +14,6 @@ from celeriac.flow.identity import key_from_task_arguments
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.flow.throttling.breaker_index import BreakerIndex
 from celeriac.redaction import shell_quote
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def describe_interventions(context: FlowContext, keys: Sequence[str]) -> Iterator[str]:

@@ -3,7 +3,9 @@
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from celery import Celery
 
 from celeriac.backends.chord_manifests import decode_header_task_ids
 from celeriac.backends.chords import ChordBackend
@@ -20,11 +22,7 @@ from celeriac.message.canvas import upcoming_task_ids
 from celeriac.payloads.results import reading_summaries
 from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.records.letter import OPEN
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.plan import Plan
+lazy from celeriac.plan import Plan
 
 _PAGE = 200
 _IS_NEEDED = (

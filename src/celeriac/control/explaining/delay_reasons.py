@@ -2,7 +2,9 @@
 
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+
+lazy from celery import Celery
 
 from celeriac.control.policies.breakers import BreakerReport, find_unclosed_breaker
 from celeriac.coordination import open_coordination, tables_exist
@@ -13,9 +15,6 @@ from celeriac.pending import PendingTask
 from celeriac.plan import Plan
 from celeriac.runtime import effective_task_policy
 from celeriac.units import format_duration
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class RateReservation(NamedTuple):

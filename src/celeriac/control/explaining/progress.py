@@ -1,18 +1,16 @@
 """The reported progress, the stack and the log lines of a running task."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from celery.states import ALL_STATES
+lazy from celery import Celery
 
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.explaining.logs import AttemptLog, LogLine
 from celeriac.message.user_data import Content, Public
 from celeriac.redaction import sanitize_line
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The keys under which tasks report their completed and total work. Celery's manual uses the first of each.
 _COMPLETED_KEYS = ("current", "done", "completed", "processed")

@@ -4,11 +4,12 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from celery.states import READY_STATES
 from kombu.utils.encoding import ensure_bytes
+lazy from celery import Celery
 
 from celeriac.control.broker import open_searchable_admin
 from celeriac.control.explaining.results import read_backend_result
@@ -22,9 +23,6 @@ from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _MAX_RELATED = 100
 #: A shorter prefix of a dead letter's id is likely to match a task id too.

@@ -1,9 +1,9 @@
 """Adds a task's checkpoints and children to its explanation."""
 
 import time
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.control.actions.steps import (
     SUSPENSION_CAUSES,
@@ -41,9 +41,6 @@ from celeriac.redaction import shell_quote
 from celeriac.runtime import effective_task_policy
 from celeriac.steps import Progress as Checkpoints
 from celeriac.units import format_duration, format_elapsed_seconds, format_local_time
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _MAX_CHILDREN = 20
 

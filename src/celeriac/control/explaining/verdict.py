@@ -1,7 +1,7 @@
 """The sentences of `celeriac why`: where a task is waiting, or how it ended."""
 
 import time
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -12,11 +12,9 @@ from celeriac.pending.states import state_word
 from celeriac.redaction import error_line, shell_quote
 from celeriac.system.alive import process_may_be_alive
 from celeriac.units import format_count, format_local_time, format_names, parse_timestamp
-
-if TYPE_CHECKING:
-    from celeriac.control.explaining.delay_reasons import RateReservation
-    from celeriac.flow.interventions.overrides import Pause
-    from celeriac.records import Letter
+lazy from celeriac.control.explaining.delay_reasons import RateReservation
+lazy from celeriac.flow.interventions.overrides import Pause
+lazy from celeriac.records import Letter
 
 Verdict = Literal[
     "waiting", "delayed", "retrying", "fetched", "running", "succeeded", "failed", "dead", "discarded",

@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.coordination import tables_exist
 from celeriac.flow.context import FlowContext
@@ -13,9 +14,6 @@ from celeriac.message import TaskMessage
 from celeriac.message.codec import decode_record
 from celeriac.plan import Plan
 from celeriac.worker.early_acks import Copy
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: More than any process runs at once.
 _MAX_PER_PROCESS = 100_000

@@ -5,10 +5,11 @@ Workers are asked by remote control. On a broker without it, this host's workers
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from kombu.exceptions import ContentDisallowed, DecodeError, KombuError
+lazy from celery import Celery
 
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.errors import BrokerError, CeleriacError
@@ -21,9 +22,6 @@ from celeriac.transports.generic import broker_unreachable_error, summarize_erro
 from celeriac.transports.registry import load_driver, probe_broker
 from celeriac.transports.settings import BrokerSettings
 from celeriac_probe import heartbeats
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: A worker whose event loop is blocked for longer than this is not seen.
 REPLY_TIMEOUT_S = 1.5

@@ -3,10 +3,11 @@
 import re
 import threading
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
+lazy from celery import Celery
 
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action
@@ -19,9 +20,6 @@ from celeriac.plan import Plan
 from celeriac.plan.executors import executor_of_modules
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _REPLY_TIMEOUT_S = 1.5
 _MAX_RESIZE = 1000

@@ -3,9 +3,9 @@
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
@@ -13,9 +13,6 @@ from celeriac.control.broker import unknown_queue_error
 from celeriac.message.user_data import Masked, Public
 from celeriac.pending import PendingTask, TaskFilter
 from celeriac.plan import Plan
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The most tasks that are read. They are those at the front of the queue.
 SCAN_MAX = 10_000

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
+
+lazy from celery import Celery
 
 from celeriac.control.listing.dead_parts import find_chords_with_dead_parts
 from celeriac.control.listing.filters import TaskMatch, TaskQuery
@@ -11,9 +12,6 @@ from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow.context import FlowContext
 from celeriac.flow.ordered.ordering import OrderedKeys
 from celeriac.plan import Plan
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def select_by_cause(

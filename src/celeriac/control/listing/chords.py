@@ -2,9 +2,9 @@
 
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.backends.chord_manifests import ChordManifest
 from celeriac.backends.chords import ChordBackend
@@ -20,9 +20,6 @@ from celeriac.deadletters.lost_parts import (
 from celeriac.errors import BrokerError, SecurityError
 from celeriac.plan import Plan
 from celeriac.units import format_duration
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The maximum number of unfinished chords that one search reads.
 _MAX_CHORDS_READ = 2000

@@ -4,17 +4,15 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.deadletters import UnreadableTaskCall, decode_call
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.records.database import has_current_schema
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _MAX_LETTERS, _MAX_BYTES = 400, 8 * 2**20
 

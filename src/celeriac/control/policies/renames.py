@@ -2,13 +2,11 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+
+lazy from celery import Celery
 
 from celeriac.plan import Plan
 from celeriac.tasks.former_names import former_names_of
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 def load_current_names(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.app.pending_stores.staged import open_outbox
 from celeriac.control.acting import audited_action
@@ -13,12 +13,9 @@ from celeriac.plan import Plan
 from celeriac.publish.draining import BrokerOutage, make_stored_message_sender
 from celeriac.redaction import redacted
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
-
-    from celeriac.publish.outbox.store import Outbox
-
+lazy from celeriac.publish.outbox.databases import outbox_not_configured_error
+lazy from celeriac.publish.outbox.relay import drain_outbox_completely
+lazy from celeriac.publish.outbox.store import Outbox, OutboxLocked
 
 _MAX_LISTED_ERRORS = 10
 
@@ -70,8 +67,6 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
         CommandError: If another process is flushing the outbox, or if the broker is unavailable.
         SendingError: If there is no outbox, or if it is unusable.
     """
-    from celeriac.publish.outbox.databases import outbox_not_configured_error  # noqa: PLC0415 - SQLAlchemy loads slowly
-
     if plan.outbox_url is None:
         raise outbox_not_configured_error(plan)
     sent = 0
@@ -86,9 +81,6 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
 
 
 def _flush_table(outbox: Outbox, app: Celery) -> int:
-    from celeriac.publish.outbox.relay import drain_outbox_completely  # noqa: PLC0415
-    from celeriac.publish.outbox.store import OutboxLocked  # noqa: PLC0415
-
     try:
         sent = drain_outbox_completely(outbox, make_stored_message_sender(app))
     except OutboxLocked as busy:

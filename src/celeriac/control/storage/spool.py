@@ -1,9 +1,9 @@
 """Reporting on this host's spool, and flushing it on request."""
 
 import time
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.control.acting import audited_action
 from celeriac.errors import CommandError
@@ -12,9 +12,6 @@ from celeriac.publish.amqp import open_spool
 from celeriac.publish.draining import BrokerOutage, drain_spool, make_stored_message_sender
 from celeriac.publish.spool import Spool
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 
 class SpoolReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,6 +4,9 @@ import logging
 from importlib import import_module
 from typing import Any, Literal
 
+lazy import apprise
+lazy import requests
+
 from celeriac.units import truncate
 
 #: These services close an alert by its alias. Apprise instead closes those that the same process remembers opening.
@@ -26,8 +29,6 @@ def send_with_apprise(url: str, event: Event, alert: str, text: str) -> None:
     Raises:
         OSError: If the message was not delivered.
     """
-    import apprise  # noqa: PLC0415 - it is optional
-
     service = _service_of(url)
     kind = _TYPES[event]
     is_end = event in ("ended", "lapsed")
@@ -48,8 +49,6 @@ def send_with_apprise(url: str, event: Event, alert: str, text: str) -> None:
 
 
 def _service_of(url: str) -> Any:
-    import apprise  # noqa: PLC0415 - it is optional
-
     # Its log can quote parts of an address.
     logging.getLogger("apprise").propagate = False
     service = apprise.Apprise.instantiate(url)
@@ -90,8 +89,6 @@ def _alert_options(service: Any, alert: str, *, is_end: bool = False) -> str:
 
 
 def _close_by_alias(service: Any, alias: str, note: str) -> None:
-    import requests  # noqa: PLC0415 - Apprise depends on it
-
     regions = getattr(import_module(type(service).__module__), _ALIASED[service.secure_protocol])
     try:
         response = requests.post(

@@ -6,7 +6,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
+
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
@@ -16,9 +18,6 @@ from celeriac.doctor.finding import CallQuery
 from celeriac.doctor.release_checks.stored_calls import as_letter
 from celeriac.message.arguments import declared_signature
 from celeriac.plan import Plan
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _MIN_TASKS = 50
 _DOMINANT = 0.7

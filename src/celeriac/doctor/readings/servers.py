@@ -18,6 +18,7 @@ from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import main_stores_of
 from celeriac.transports.driver import transport_extensions_or_default
+lazy from celeriac.connections.redis import open_redis
 
 #: How long to wait for replies. A worker that is running a task in its main loop misses this and is omitted.
 _REPLY_TIMEOUT_S = 1.5
@@ -57,8 +58,6 @@ def read_store_servers(plan: Plan) -> list[StoreServer]:
 
 
 def _read_redis(url: str) -> StoreServer:
-    from celeriac.connections.redis import open_redis  # noqa: PLC0415 - optional dependency
-
     with open_redis(url) as client:
         from redis import ResponseError  # noqa: PLC0415 - `open_redis` explains a missing package
 

@@ -6,9 +6,10 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from functools import cache, partial
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from celery.states import ALL_STATES
+lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
@@ -28,9 +29,6 @@ from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.runtime import effective_task_policy
 from celeriac.system.progress_marks import ProgressReport
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: No task counts as stuck before this, because a short stall has many harmless causes.
 MIN_STUCK_S = 30.0

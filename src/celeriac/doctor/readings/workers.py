@@ -2,16 +2,14 @@
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
+lazy from celery import Celery
 
 from celeriac.observe.heartbeat import heartbeats_folder, read_worker_health
 from celeriac.observe.vitals import Vitals
 from celeriac.plan import Plan
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _REPLY_TIMEOUT_S = 1.5
 #: The vitals in an older heartbeat come from a worker whose event loop is blocked, and may be outdated.

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from celery import Task
 from celery.utils.functional import arity_greater, head_from_fun
+lazy from pydantic import ValidationError
 
 from celeriac.app.pending_stores.revoking import to_kombu_message
 from celeriac.deadletters import DecodedCall, Letter
@@ -170,8 +171,6 @@ def _model_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -
     validate = find_pydantic_validator(task.__class__)
     if validate is None or _awaits_result(args):
         return None
-    from pydantic import ValidationError  # noqa: PLC0415 - optional, and already imported by such a task
-
     try:
         validate(*args, **kwargs)
     except ValidationError as invalid:

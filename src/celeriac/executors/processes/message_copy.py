@@ -5,19 +5,17 @@ a running task whatever the task is doing. A `Dispatcher` passes messages to the
 """
 
 import pickle
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
+lazy from celery import Celery
 
 from celeriac.fast_paths.json import FastJsonDecodeMixin
 from celeriac.internals.kombu import mark_acked_without_notifying_broker
 from celeriac.security import message_before_decryption, message_guard_of
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 _SCALARS = (str, int, float, bool, type(None))
 

@@ -4,9 +4,10 @@ import gc
 import resource
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.worker.consumer.events import Events
+lazy from celery import Celery
 
 from celeriac.executors.processes.child import SlotProcessController
 from celeriac.executors.processes.consumer_classes import build_slot_consumer_class
@@ -14,9 +15,6 @@ from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotLink, SlotProcessHandle
 from celeriac.executors.processes.slot_worker import SlotWorker
 from celeriac.executors.processes.task_socket import TaskSocket
-
-if TYPE_CHECKING:
-    from celery import Celery
 
 #: The open files that a process needs for each slot of its worker, and for everything else.
 _FILES_PER_SLOT, _OTHER_FILES = 10, 768

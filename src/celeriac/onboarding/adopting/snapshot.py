@@ -14,10 +14,24 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+lazy from celery.app.defaults import SETTING_KEYS
+lazy from celery.app.task import extract_exec_options
+lazy from celery.exceptions import QueueNotFound
+lazy from celery.local import Proxy
 
 from celeriac.onboarding.adopting.construction import Construction, ConstructionLog
 from celeriac.onboarding.adopting.schedule_comparison import ScheduleComparison
 from celeriac.onboarding.adopting.trial import Edit, apply_edits_on_import
+lazy from celeriac.app import load_app
+lazy from celeriac.app.checks.certificates import find_unchecked_certificates
+lazy from celeriac.app.checks.misrouting import other_apps_with_tasks
+lazy from celeriac.app.checks.verification import find_unapplied_settings
+lazy from celeriac.internals.app_lookup import find_app
+lazy from celeriac.internals.celery import resolve_app_proxy
+lazy from celeriac.internals.configuration import KNOWN_SETTINGS, OLD_SETTINGS, is_set, own_layers
+lazy from celeriac.onboarding.adopting.next_calls import compare_next_calls
+lazy from celeriac.plan import read_plan
+lazy from celeriac.plan.app_urls import AppUrls
 
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
@@ -188,11 +202,6 @@ def import_app_and_take_snapshot(request: SnapshotRequest, connected: list[str])
             raise IncludeError(f"{module} cannot be imported: {type(error).__qualname__}: {error}") from error
     app.finalize(auto=True)
     conf = app.conf
-    from celery.app.defaults import SETTING_KEYS  # noqa: PLC0415 - the project must import Celery first
-
-    from celeriac.internals.configuration import is_set  # noqa: PLC0415
-    from celeriac.plan.app_urls import AppUrls  # noqa: PLC0415
-
     names = sorted(SETTING_KEYS - {"deprecated_settings"})
     explicit_settings = [name for name in names if is_set(conf, name)]
     # `as_uri` only formats the URL. It does not connect.
@@ -252,8 +261,6 @@ def _start_as_sender(trial: Trial) -> None:
 
 
 def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleComparison:
-    from celeriac.onboarding.adopting.next_calls import compare_next_calls  # noqa: PLC0415 - imports Celery
-
     try:
         return compare_next_calls(app, may_connect=request.allow_connections)
     except Exception as error:  # An invalid entry would also stop Celery's beat, but not the workers.
@@ -261,10 +268,6 @@ def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleCompariso
 
 
 def _verify_plan(app: Any, snapshot: AppSnapshot, constructions: ConstructionLog) -> None:
-    from celeriac.app.checks.certificates import find_unchecked_certificates  # noqa: PLC0415
-    from celeriac.app.checks.misrouting import other_apps_with_tasks  # noqa: PLC0415 - only with a plan
-    from celeriac.app.checks.verification import find_unapplied_settings  # noqa: PLC0415
-
     snapshot.second_apps = {
         path: constructions.find(other)
         for other, path in other_apps_with_tasks(app, app.celeriac.plan).items()
@@ -303,8 +306,6 @@ def _find_app_variables(app: Any, app_path: str) -> tuple[AppVariable, AppVariab
 
 
 def _find_variable(app: Any, modules: list[str], *, follows_proxies: bool) -> AppVariable | None:
-    from celery.local import Proxy  # noqa: PLC0415
-
     for module in modules:
         namespace = _namespace_of(module)
         # The module may also have imported `current_app`.
@@ -338,16 +339,9 @@ def _queue_declarations(app: Any, consumed: tuple[str, ...]) -> dict[str, dict[s
 
 def _import_app_with_optional_plan(app_path: str, plan: str | None) -> Any:
     if plan is not None:
-        from celeriac.app import load_app  # noqa: PLC0415 - only with a plan
-        from celeriac.plan import read_plan  # noqa: PLC0415
-
         # The draft is in a temporary directory until it is verified, but its paths are relative to the project.
         return load_app(msgspec.structs.replace(read_plan(plan), folder=Path.cwd()), app_path)
-    from celeriac.internals.app_lookup import find_app  # noqa: PLC0415
-
     app = find_app(app_path)
-    from celeriac.internals.celery import resolve_app_proxy  # noqa: PLC0415
-
     return resolve_app_proxy(app)
 
 
@@ -365,9 +359,6 @@ def _result_backend_class_name(app: Any) -> str:
 
 
 def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
-    from celery.app.task import extract_exec_options  # noqa: PLC0415
-    from celery.exceptions import QueueNotFound  # noqa: PLC0415
-
     options = {name: value for name, value in extract_exec_options(task).items() if value is not None}
     try:
         route = app.amqp.router.route(options, task.name, task_type=task)
@@ -398,8 +389,6 @@ def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
 
 def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
-    from celeriac.internals.configuration import KNOWN_SETTINGS, OLD_SETTINGS, own_layers  # noqa: PLC0415
-
     conf = app.conf
     prefix = (conf.prefix or "").upper()
     for layer in own_layers(conf):

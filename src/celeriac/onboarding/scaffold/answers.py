@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
+lazy from ruamel.yaml import YAML
+lazy from ruamel.yaml.error import YAMLError
 
 from celeriac.errors import ScaffoldError
 from celeriac.origin import read_install_source
@@ -81,9 +83,6 @@ def read_copier_answers_file(folder: Path) -> tuple[TemplateOptions, dict[str, s
     Raises:
         ScaffoldError: If the answers file is missing or was not written by Celeriac (NEW-010).
     """
-    from ruamel.yaml import YAML  # noqa: PLC0415 - slow to import, and only needed for updates
-    from ruamel.yaml.error import YAMLError  # noqa: PLC0415
-
     path = folder / ANSWERS_FILE
     try:
         document = YAML(typ="safe").load(path.read_text())

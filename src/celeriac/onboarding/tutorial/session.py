@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from celery import Celery
 from celery.canvas import chain
@@ -20,9 +20,7 @@ from celeriac.onboarding.tutorial.roles import TaskCall, TutorialTasks
 from celeriac.onboarding.tutorial.screen import ContinuePrompt, NonInteractivePrompt, TutorialScreen
 from celeriac.plan import Plan, list_plan_processes
 from celeriac.runtime import runtime_of
-
-if TYPE_CHECKING:
-    from celeriac.records import Letter
+lazy from celeriac.records import Letter
 
 Value = TypeVar("Value")
 

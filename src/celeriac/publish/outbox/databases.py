@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from sqlalchemy import Engine, NullPool, create_engine
+lazy from django.db import connections
 
 from celeriac.connections.postgres import LIBPQ_DEFAULTS
 from celeriac.connections.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
@@ -84,8 +85,6 @@ def _open_sqlite_file(path: Path, connect: Callable[[], Any]) -> OutboxDatabase:
 
 
 def _open_django_database(alias: str) -> OutboxDatabase:
-    from django.db import connections  # noqa: PLC0415 - Django is optional
-
     # Django's own connection objects are bound to their threads.
     wrapper = connections[alias or "default"].copy()
 

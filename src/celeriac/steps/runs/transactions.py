@@ -9,8 +9,13 @@ from functools import cache
 from typing import Any
 from weakref import WeakKeyDictionary
 
+lazy from sqlalchemy import Connection, Engine, event
+lazy from sqlalchemy.orm import Session
+
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.steps.runs.scopes import SCOPE, Scope
+lazy from celeriac.connections.sql import is_own_connection
+lazy from celeriac.internals.sqlalchemy import is_autocommit
 
 #: Each returns whether the caller is inside a database transaction. Frameworks add their own.
 TRANSACTION_CHECKS: list[Callable[[], bool]] = [lambda: CURRENT_OUTBOX_BLOCK.get() is not None]
@@ -76,10 +81,6 @@ def stop_watching_sqlalchemy() -> None:
 
 @cache
 def _listen_to_engines() -> None:
-    from sqlalchemy import Connection, Engine, event  # noqa: PLC0415 - importing it is slow
-
-    from celeriac.connections.sql import is_own_connection  # noqa: PLC0415
-
     @event.listens_for(Engine, "after_cursor_execute")
     def note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
         work = _WORK.get()
@@ -91,8 +92,6 @@ def _listen_to_engines() -> None:
 
 
 def _commits_at_once(connection: Any) -> bool:
-    from celeriac.internals.sqlalchemy import is_autocommit  # noqa: PLC0415 - it imports the ORM
-
     if connection.get_transaction() is None:
         return True
     if connection.dialect.name in ("sqlite", "postgresql"):
@@ -102,9 +101,6 @@ def _commits_at_once(connection: Any) -> bool:
 
 @cache
 def _listen_to_sessions() -> None:
-    from sqlalchemy import event  # noqa: PLC0415
-    from sqlalchemy.orm import Session  # noqa: PLC0415
-
     def note_session(session: Session, *_: object) -> None:
         if (work := _WORK.get()) is not None:
             work.add(session)

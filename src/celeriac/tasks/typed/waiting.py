@@ -13,6 +13,7 @@ from celery.result import AsyncResult, EagerResult
 from celeriac.events import emit
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.system.threads import run_in_thread
+lazy from celeriac.backends.redis.listener import listener_for
 
 _FIRST_INTERVAL_S = 0.005
 _MAX_INTERVAL_S = 0.25
@@ -95,8 +96,6 @@ def _subscribe_to_result_changes(result: Any, wake: Callable[[], None]) -> Itera
             yield True
     # Celery imports redis-py with this module, so a process that does not use it should not import it.
     elif (redis := sys.modules.get("celery.backends.redis")) and isinstance(backend, redis.RedisBackend):
-        from celeriac.backends.redis.listener import listener_for  # noqa: PLC0415 - imports redis
-
         with listener_for(backend).notifying(backend.get_key_for_task(result.id), lambda *_: wake()):
             yield True
     else:

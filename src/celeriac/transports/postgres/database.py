@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from celeriac.errors import BrokerError
 from celeriac.transports.postgres import errors
@@ -18,9 +18,7 @@ from celeriac.connections.sampling import FORCE_INDEXES
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S
 from celeriac.transports.postgres.schema import VERSION, schema_sql
-
-if TYPE_CHECKING:
-    from celeriac.coordination.permits import SharedTransaction
+lazy from celeriac.coordination.permits import SharedTransaction
 
 #: The timeout of statements that read or delete a whole queue.
 SLOW_TIMEOUT_S = 60.0

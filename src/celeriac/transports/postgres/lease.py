@@ -5,7 +5,6 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
@@ -15,9 +14,7 @@ from celeriac.transports import lease
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.renewal import LeaseRenewer
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
-
-if TYPE_CHECKING:
-    from celeriac.transports.postgres.transport import Transport
+lazy from celeriac.transports.postgres.transport import Transport
 
 #: Sweeps become slower while an old snapshot prevents vacuum. They then take at most this share of the time.
 _SWEEP_EVERY_S, _SWEEP_SHARE = 20.0, 0.01

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,10 +11,8 @@ from celeriac.system.deadlines import deadline, size_allowance_s, time_left_s
 from celeriac.transports.postgres.errors import unavailable_error
 from celeriac.transports.postgres.rows import EncodedMessage, SendRequest, to_json
 from celeriac.transports.postgres.schema import NOW
-
-if TYPE_CHECKING:
-    from celeriac.coordination.permits import GateTransaction, SharedTransaction, TransactionGate
-    from celeriac.transports.postgres.database import BrokerDatabase
+lazy from celeriac.coordination.permits import GateTransaction, SharedTransaction, TransactionGate
+lazy from celeriac.transports.postgres.database import BrokerDatabase
 
 #: After a timeout, sends leave their limits to the workers for this long.
 _SKIP_S = 2.0

@@ -7,16 +7,13 @@ and when a survey of the leases has found an expired one.
 
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from celeriac.events import emit
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S, LeaseTiming
 from celeriac.transports.postgres.database import BrokerDatabase
 from celeriac.transports.postgres.rows import to_postgres_array_literal
 from celeriac.transports.postgres.schema import NOW
-
-if TYPE_CHECKING:
-    from celeriac.transports.postgres.transport import Transport
+lazy from celeriac.transports.postgres.transport import Transport
 
 #: A survey is due when the first lease may have expired, or after this time, because a new lease may be shorter.
 _SURVEY_EVERY_S = 6.0

@@ -5,7 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -37,11 +37,9 @@ from celeriac.transports.sending import (
     queue_full_error,
     retry_while_queue_full,
 )
-
-if TYPE_CHECKING:
-    from celeriac.coordination.permits import SharedTransaction, TransactionGate
-    from celeriac.message import TaskMessage
-    from celeriac.transports.postgres.transport import Transport
+lazy from celeriac.coordination.permits import SharedTransaction, TransactionGate
+lazy from celeriac.message import TaskMessage
+lazy from celeriac.transports.postgres.transport import Transport
 
 #: Counting a queue is slow if it is long. After a count, a sender may therefore fill this share of the free room
 #: without counting again, for this many seconds.

@@ -5,7 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from amqp.exceptions import (  # type: ignore[import-untyped]
     ChannelError,
@@ -21,9 +21,7 @@ from celeriac.internals.amqp import NonBlockingPassiveDeclare
 from celeriac.system.backoff import doubled_delay_s
 from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token
-
-if TYPE_CHECKING:
-    from celeriac.transports.rabbitmq.transport import Transport
+lazy from celeriac.transports.rabbitmq.transport import Transport
 
 #: A queue that takes longer to respond to a probe counts as unavailable.
 _PROBE_TIMEOUT_S = 5.0

@@ -3,7 +3,6 @@
 import json
 import time
 from functools import partial
-from typing import TYPE_CHECKING
 
 from celeriac.control.deadletters.service import letter_filter
 from celeriac.deadletters import CallEdit
@@ -11,10 +10,8 @@ from celeriac.errors import TutorialError
 from celeriac.onboarding.tutorial.session import TutorialSession
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.units import format_count
-
-if TYPE_CHECKING:
-    from celeriac.onboarding.tutorial.roles import TaskCall
-    from celeriac.records import Letter, RunRecord
+lazy from celeriac.onboarding.tutorial.roles import TaskCall
+lazy from celeriac.records import Letter, RunRecord
 
 _NO_RECORDS = "this step needs task history, and the plan has no [records] table."
 _HOW_TO_CHOOSE = 'set "{0}" and "{0}_args".'
