@@ -403,7 +403,7 @@ def with_project_options(*, environment: bool = False) -> Callable[[F], F]:
     return add_options
 
 
-def pass_project(function: F) -> F:
+def pass_project[F: Callable[..., Any]](function: F) -> F:
     """Add the options of `with_project_options` to a command, and pass it the Project as its first argument."""
 
     def call_with_project(*args: Any, **kwargs: Any) -> Any:
@@ -414,7 +414,7 @@ def pass_project(function: F) -> F:
     return with_project_options()(wrapped)
 
 
-def pass_observing_project(function: F) -> F:
+def pass_observing_project[F: Callable[..., Any]](function: F) -> F:
     """Like `pass_project`, for a command that can also observe a broker without a plan or an app."""
 
     def call_with_broker_options(

@@ -15,7 +15,6 @@ from celeriac.system import silence
 from celeriac.system.deadlines import size_allowance_s, transfer_time_s
 
 T = TypeVar("T")
-Pool = TypeVar("Pool")
 
 #: The kernel probes a connection after 10 idle seconds, which also keeps it in a NAT's table. It gives up after 25.
 #: macOS calls the first option TCP_KEEPALIVE.
@@ -24,7 +23,7 @@ _KEEPALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPALIVE": 10, "TCP_KEEPINTVL": 5, "TCP_
 _SHORTEST_TELLING_WAIT_S = 0.5
 
 
-def configure_pool(pool: Pool) -> Pool:
+def configure_pool[Pool](pool: Pool) -> Pool:
     """Give a redis-py pool's future connections keepalives and deadlines, and let it take part in sharing.
 
     Explicit keepalive settings are kept.

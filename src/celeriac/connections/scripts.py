@@ -4,11 +4,9 @@ import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 from celeriac.connections.resp import Argument, encode_arguments, encode_arguments_as_bytes
 
-T = TypeVar("T")
 #: When Redis is out of memory it checks only a script's first write, and rejects it if it could allocate memory. This
 #: prefix is a write that changes nothing, on a key that the script declares. Leases and limits are small, and workers
 #: need them to drain the queues.
@@ -51,7 +49,7 @@ class EncodedScriptKeys:
         self.wire = encode_arguments_as_bytes((self.count, *keys))
 
 
-def split_into_requests(
+def split_into_requests[T](
     items: Iterable[T], size_of: Callable[[T], int] = lambda _: 0, most: int = MAX_ARGUMENTS
 ) -> list[list[T]]:
     """Split items that need not be sent atomically, by their number and their size in bytes."""

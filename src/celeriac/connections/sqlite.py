@@ -7,15 +7,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, ParamSpec, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from celeriac.connections import space
 from celeriac.system.deadlines import time_left_s
 from celeriac.system.private_files import make_private_file, make_private_folder
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: How long a statement waits for another process's lock.
 LOCK_WAIT_S = 10.0
@@ -108,7 +105,9 @@ def is_database_locked_error(error: sqlite3.Error) -> bool:
     return code & 0xFF == sqlite3.SQLITE_BUSY and code != sqlite3.SQLITE_BUSY_SNAPSHOT
 
 
-def retry_while_locked(call: Callable[P, T], wait_s: float, /, *args: P.args, **kwargs: P.kwargs) -> T:
+def retry_while_locked[**P, T](
+    call: Callable[P, T], wait_s: float, /, *args: P.args, **kwargs: P.kwargs
+) -> T:
     """Call a function, retrying while the database is locked, for up to `wait_s` or until the current deadline."""
     started_at = time.monotonic()
     sleep_s = _SHORTEST_SLEEP_S

@@ -4,11 +4,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from itertools import count, islice
-from typing import TypeVar
 
 from celeriac.coordination.protocol import ABSENT, Coordination
 
-Value = TypeVar("Value", bound=bytes | None)
 #: A store deletes a document by letting it expire.
 AT_ONCE = timedelta(milliseconds=1)
 
@@ -17,7 +15,7 @@ class WriteConflict(Exception):
     """Another process has written the document during every attempt to update it."""
 
 
-def update_document(
+def update_document[Value: bytes | None](
     store: Coordination,
     key: str,
     change: Callable[[bytes | None], Value],

@@ -8,7 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from billiard import einfo as stock_einfo
 from celery import signals
@@ -31,7 +31,6 @@ _SEPARATORS = (
 _HEADER = "Traceback (most recent call last):\n"
 _HANDLE_RETRY = trace.TraceInfo.handle_retry
 
-Derived = TypeVar("Derived")
 _cache: dict[tuple[Any, ...], Any] = {}
 
 
@@ -95,7 +94,9 @@ def _format_traceback_frames(frames: TracebackType | None) -> str:
     return _HEADER + "".join(lines) if lines else ""
 
 
-def _cache_by_traceback_locations(derive: Callable[[Any], Derived], frames: TracebackType | None) -> Derived:
+def _cache_by_traceback_locations[Derived](
+    derive: Callable[[Any], Derived], frames: TracebackType | None
+) -> Derived:
     """Return `derive(frames)`, or its earlier result for a traceback with the same code locations."""
     locations: list[Any] = [derive]
     codes = []

@@ -24,7 +24,7 @@ from functools import lru_cache, wraps
 from inspect import Parameter, Signature
 from textwrap import dedent
 from types import FunctionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from celery.local import Proxy
@@ -43,8 +43,6 @@ _TRANSPARENT_PACKAGES = ("celery", "celeriac", "pydantic", "tenacity")
 _RENAMING_PACKAGES = ("celery", "pydantic")
 _CACHED_FUNCTION = type(lru_cache(len))
 _ALL = sys.maxsize
-
-T = TypeVar("T")
 
 
 class _Arrival(NamedTuple):
@@ -79,7 +77,7 @@ class _Location(NamedTuple):
     candidates: int = 0
 
 
-def _cached_by_task(read: Callable[[Any], T]) -> Callable[[Any], T]:
+def _cached_by_task[T](read: Callable[[Any], T]) -> Callable[[Any], T]:
     """Cache a function of a task, without keeping the task and its app alive."""
     found: WeakKeyDictionary[Any, T] = WeakKeyDictionary()
 

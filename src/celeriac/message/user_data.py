@@ -64,7 +64,7 @@ def hide(kind: Kind, item: object) -> object:
     return HIDDEN
 
 
-def mask_user_data(value: T, mask: Callable[[Kind, Any], object] = hide) -> T:
+def mask_user_data[T](value: T, mask: Callable[[Kind, Any], object] = hide) -> T:
     """Return a copy of a struct or container in which `mask` has replaced each piece of users' data, at any depth."""
     masked: object
     if isinstance(value, msgspec.Struct):

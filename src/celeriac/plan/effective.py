@@ -7,12 +7,11 @@ and the command line registers a function that loads the app, so that all of the
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 lazy from celeriac.plan.model import Plan
 
 Settings = Mapping[str, Any]
-Owner = TypeVar("Owner")
 
 
 class _CelerySettingsSource(NamedTuple):
@@ -25,7 +24,7 @@ class _CelerySettingsSource(NamedTuple):
 _sources: dict[object, _CelerySettingsSource] = {}
 
 
-def register_celery_settings_source(
+def register_celery_settings_source[Owner](
     plan: Plan, owner: Owner, read: Callable[[Owner], Settings | None]
 ) -> None:
     """Register the source of a plan's effective settings. The latest registration takes precedence.

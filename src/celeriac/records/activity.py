@@ -7,7 +7,7 @@ numerous, so they are kept for only five minutes. Like the statistics, the table
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from sqlalchemy import (
@@ -31,8 +31,6 @@ from celeriac.records.database import RecordsDatabase
 from celeriac.records.run import EventDetail, Run, RunEvent, RunRecord
 from celeriac.records.stats import StatsPeriod, new_events, outcome_at
 
-T = TypeVar("T")
-K = TypeVar("K")
 FINE, COARSE, PAIRS = StatsPeriod(10, 90), StatsPeriod(60, 180), StatsPeriod(20, 15)
 _SHORTEST_S = 0.001
 _NAME_CHARS = 200
@@ -166,7 +164,7 @@ class ActivityStore(RecordsDatabase):
             return [ActivityRow._make((*row[: len(_KEYS)], Activity(*row[len(_KEYS) :]))) for row in rows]
 
 
-def group_by(rows: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
+def group_by[T, K](rows: Iterable[T], key: Callable[[T], K]) -> defaultdict[K, list[T]]:
     """Group rows by a key."""
     groups = defaultdict(list)
     for row in rows:

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import sha256
 from itertools import islice
-from typing import Annotated, TypeVar
+from typing import Annotated
 from uuid import uuid4
 from zlib import crc32
 
@@ -42,7 +42,6 @@ _DELETED = ScheduleState(text=OFF, settled=0.0)
 _KEEP_DELETIONS = timedelta(days=7)
 _MAX_WRITE_ATTEMPTS = 50
 _Revisions = Annotated[list[int], msgspec.Meta(min_length=_SHARDS, max_length=_SHARDS)]
-T = TypeVar("T")
 #: Returns the new state for the current one, which is None for a new schedule. Returning None changes nothing.
 Edit = Callable[[ScheduleState | None], ScheduleState | None]
 
@@ -269,7 +268,7 @@ def is_valid_name(name: object) -> bool:
     return isinstance(name, str) and name.isprintable() and name == name.strip() and 0 < len(name) <= 200
 
 
-def decode_unless_damaged(key: str, value: bytes, kind: type[T]) -> T | None:
+def decode_unless_damaged[T](key: str, value: bytes, kind: type[T]) -> T | None:
     """Decode a document that saving schedules can rebuild. A damaged one is logged, and counts as lost."""
     try:
         return msgspec.json.decode(value, type=kind)

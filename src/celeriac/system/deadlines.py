@@ -86,7 +86,7 @@ def size_allowance_s() -> float:
     return _size_allowance_s.get()
 
 
-def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
+def call_with_timeout[T](function: Callable[[], T], timeout_s: float) -> T:
     """Call a function in a daemon thread and return its result, waiting no longer than the current deadline.
 
     Use this where a driver's own timeouts do not cover every step, such as a DNS lookup.
@@ -104,7 +104,7 @@ def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
     raise DeadlineExceeded(f"no answer within {timeout_s:g}s")
 
 
-def start_call(function: Callable[[], T], *, own_thread: bool = False) -> Future[T]:
+def start_call[T](function: Callable[[], T], *, own_thread: bool = False) -> Future[T]:
     """Start a function in a daemon thread, with the caller's context variables and deadline.
 
     A call that hangs holds up neither other calls nor the process's exit. Threads are reused, so set

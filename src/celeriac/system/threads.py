@@ -5,19 +5,16 @@ import contextvars
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from greenlet import getcurrent
 
 from celeriac.system.forks import ProcessLocal
 
-T = TypeVar("T")
-
 # Not the loop's default executor: during a broker outage, blocked sends would hold up DNS lookups.
 _executor = ProcessLocal(lambda: ThreadPoolExecutor(10, thread_name_prefix="celeriac-async"))
 
 
-async def run_in_thread(function: Callable[[], T]) -> T:
+async def run_in_thread[T](function: Callable[[], T]) -> T:
     """Run a blocking function in a thread, with the caller's context variables."""
     context = contextvars.copy_context()
     return await asyncio.get_running_loop().run_in_executor(_executor.get(), context.run, function)

@@ -1,12 +1,9 @@
 """A path is a list of stages, of which each task gets only those that its policy needs."""
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
-
-T = TypeVar("T")
 
 NO_POLICY = Policy()
 #: Only a process that keeps creating apps has more policies than this.
@@ -23,7 +20,7 @@ def always(_: Policy) -> bool:
     return True
 
 
-class Path(Generic[T]):
+class Path[T]:
     """Stages in their order. Each is a function that changes a call or a run, and the policies that need it."""
 
     def __init__(self, *stages: tuple[Callable[[T], None], Callable[[Policy], object]]) -> None:

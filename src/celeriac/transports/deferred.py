@@ -6,14 +6,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from celeriac.errors import BrokerError, ResultsError, ResultsUnavailable
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.transports.follow_ups import find_continued_task
 from celeriac.transports.sending import OutgoingMessage
-
-Message = TypeVar("Message")
 
 #: A larger follow-up is stored at once, because a server might reject it.
 MAX_DEFERRED_BYTES = 65_536
@@ -61,7 +59,7 @@ def find_deferring_backend(outgoing: Sequence[OutgoingMessage], pool: object) ->
     return task.backend if can_defer is not None and not outgoing[0].exchange and can_defer(pool) else None
 
 
-class DeferredFollowUps(Generic[Message]):
+class DeferredFollowUps[Message]:
     """The encoded follow-ups of one process that have not been stored yet.
 
     Args:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
@@ -27,10 +27,8 @@ _DELIVERY_SLICE_S = 0.020
 #: The polling interval in the absence of notifications.
 POLL_INTERVAL_S = 1.0
 
-Item = TypeVar("Item")
 
-
-class MessageDeliverer(ABC, Generic[Item]):
+class MessageDeliverer[Item](ABC):
     """Delivers one channel's messages to its consumers. Drivers implement the fetching."""
 
     def __init__(self, channel: Any, clock: Clock) -> None:

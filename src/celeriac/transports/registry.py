@@ -2,7 +2,7 @@
 
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
@@ -19,8 +19,6 @@ from celeriac.transports.driver import PROBE_QUEUE, DatabaseDriver, Driver
 from celeriac.transports.generic import summarize_error
 from celeriac.transports.host_clock import ClockOffset, clock_offset
 from celeriac.transports.settings import BrokerSettings
-
-T = TypeVar("T")
 
 PROBE_TIMEOUT_S = 2.0
 
@@ -39,7 +37,7 @@ def load_database_driver(url: str) -> DatabaseDriver:
     return driver
 
 
-def read_server(plan: Plan, reading: str, default: T) -> T:
+def read_server[T](plan: Plan, reading: str, default: T) -> T:
     """Take one of `Driver.readings`, or return `default` if the plan's broker has none of that name."""
     function = load_driver(capabilities_of(plan.broker)).readings.get(reading)
     return symbol_by_name(function)(plan) if function else default

@@ -3,7 +3,7 @@
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from kombu.exceptions import InconsistencyError
 from kombu.transport.virtual.exchange import TopicExchange
@@ -14,8 +14,6 @@ from celeriac.system.deadlines import time_left_s
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
 FULL_QUEUE_TIMEOUT_S = 30.0
-
-Sent = TypeVar("Sent")
 
 
 class Unroutable(BrokerError, InconsistencyError):
@@ -109,7 +107,7 @@ class BlockingQueueFull(Exception):
         self.error = error
 
 
-def retry_while_queue_full(store: Callable[[], Sent], timeout_s: float = FULL_QUEUE_TIMEOUT_S) -> Sent:
+def retry_while_queue_full[Sent](store: Callable[[], Sent], timeout_s: float = FULL_QUEUE_TIMEOUT_S) -> Sent:
     """Call `store`, and retry while it raises `BlockingQueueFull`.
 
     Raises:

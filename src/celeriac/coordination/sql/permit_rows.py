@@ -1,7 +1,7 @@
 """The states of a row in the permits table, and the queries that its readers share."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, select
 
@@ -10,7 +10,6 @@ from celeriac.coordination.permits import (
 )
 from celeriac.coordination.sql.tables import IS_PARKED, permits
 
-T = TypeVar("T")
 #: Rows per statement or transaction. Other processes wait for the locked limits meanwhile.
 CHUNK = 500
 
@@ -45,7 +44,7 @@ class ActiveRow(NamedTuple):
 ACTIVE_COLUMNS = (_row.who, _row.is_running, _row.run, _row.place, _row.lapses_at, _row.message.is_not(None))
 
 
-def split_into_chunks(items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
+def split_into_chunks[T](items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
     """Yield `size` items at a time."""
     return (items[start : start + size] for start in range(0, len(items), size))
 

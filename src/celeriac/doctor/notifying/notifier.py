@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
 
 from celery import Celery
 
@@ -22,8 +21,6 @@ from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.records.incidents import IncidentRecord, IncidentStore, read_incidents
 from celeriac.system.deadlines import call_with_timeout, start_call
-
-T = TypeVar("T")
 
 INTERVAL_S = 30.0
 #: A failed delivery is repeated at growing intervals, until its incident has been over for `RETRY_FOR_S`.
@@ -129,7 +126,7 @@ class Notifier:
                 emit("doctor", "notifier.sent", to=name, title=record.title, change=each.event)
 
 
-def _try_store(call: Callable[[], T], fallback: T) -> T:
+def _try_store[T](call: Callable[[], T], fallback: T) -> T:
     try:
         return call_with_timeout(call, _STORE_TIMEOUT_S)
     except Exception as error:  # The failure of a store is what the notifier must be able to report.

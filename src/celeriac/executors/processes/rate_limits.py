@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from celery.worker import state
 from kombu.utils.limits import TokenBucket
@@ -20,8 +20,6 @@ from celeriac.system.private_files import open_anonymous_file
 _RECORD = struct.Struct("<16sd")
 #: The key in `delivery_info` of a message to which the parent applies the limit.
 _LIMITED_BY_PARENT = "is_limited_by_parent"
-
-T = TypeVar("T")
 
 
 class SharedRateLimitFile:
@@ -88,7 +86,7 @@ class SharedTokenBucket(TokenBucket):
         return self._wait_s
 
 
-class RateLimitQueues(Generic[T]):
+class RateLimitQueues[T]:
     """The items that wait in a dispatcher for their tasks' limits. In a slot, they could end up behind a slow task."""
 
     def __init__(self, starts: SharedRateLimitFile) -> None:

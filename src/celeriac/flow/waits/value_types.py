@@ -12,11 +12,10 @@ from decimal import Decimal
 from enum import Enum
 from importlib import import_module
 from pathlib import Path, PurePath
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-T = TypeVar("T")
 Shape = list[Any] | None
 
 _SCALARS = frozenset({type(None), bool, int, float, str})
@@ -43,7 +42,7 @@ def find_class(reference: str) -> type | None:
     return found if isinstance(found, type) else None
 
 
-def subclasses_named(base: type[T], reference: str) -> Iterator[type[T]]:
+def subclasses_named[T](base: type[T], reference: str) -> Iterator[type[T]]:
     """Yield the existing subclasses with a name. This finds classes that were created inside functions."""
     subclass: type[T]
     for subclass in type.__subclasses__(base):

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as Overdue
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -99,10 +99,7 @@ class DeadLetterCountSource(Protocol):
         ...
 
 
-Reading = TypeVar("Reading")
-
-
-class TimeLimitedSource(Generic[Reading]):
+class TimeLimitedSource[Reading]:
     """Calls a source in a dedicated thread, and stops waiting for it after a deadline.
 
     Args:

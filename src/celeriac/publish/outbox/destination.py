@@ -6,7 +6,7 @@ from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import closing
 from contextvars import Context
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from sqlalchemy import URL
 
@@ -179,7 +179,7 @@ class OutboxTableLocator:
         ).ending_with("Nothing was sent.")
 
 
-class BackgroundQuery(Generic[Answer]):
+class BackgroundQuery[Answer]:
     """A query of the plan's database, which runs in a thread on a connection of its own.
 
     Args:
@@ -235,7 +235,7 @@ class BackgroundQuery(Generic[Answer]):
             attempt.finished.set()
 
 
-class _QueryAttempt(Generic[Answer]):
+class _QueryAttempt[Answer]:
     def __init__(self, wait_s: float) -> None:
         self.deadline = time.monotonic() + wait_s
         self.finished = threading.Event()

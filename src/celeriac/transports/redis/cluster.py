@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from redis import exceptions
 
@@ -21,12 +21,11 @@ _PAUSE_S = 0.01
 #: How long calls to an unresponsive master fail immediately.
 _FAIL_FAST_S = 1.0
 
-MasterClient = TypeVar("MasterClient", bound=Client)
 Reply = TypeVar("Reply")
 Command = Sequence[Argument]
 
 
-class ClusterClient(Client, Generic[MasterClient]):
+class ClusterClient[MasterClient: Client](Client):
     """A `Client` for a cluster. The keys of one call must be in one slot, and a call without keys goes to any master.
 
     `make` creates the client for one master.
