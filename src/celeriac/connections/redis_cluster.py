@@ -10,7 +10,7 @@ from redis.crc import key_slot
 from redis.exceptions import ConnectionError, NoPermissionError, RedisError  # noqa: A004
 
 from celeriac.connections.redis_connection import configure_pool
-from celeriac.internals.redis_connection import Address, acquire_pool_connection
+from celeriac.internals.redis_connection import Address
 from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 _SLOTS = 16384
@@ -136,7 +136,7 @@ class ClusterTopology:
 
 
 def _query_slots(pool: ConnectionPool) -> Sequence[Any]:
-    connection: Any = acquire_pool_connection(pool)
+    connection: Any = pool.get_connection()
     try:
         connection.send_command("CLUSTER", "SLOTS")
         ranges: Sequence[Any] = connection.read_response(disable_decoding=True)

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from celeriac.internals.backends import HAS_RESULT_COMPRESSION
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.plan.stores import main_stores_of
 from celeriac.plan.topology import flower_settings_by_process_name
@@ -170,9 +169,7 @@ def _check_result_compression(plan: Plan, settings: Mapping[str, Any]) -> Checkl
     globs = [glob for glob, policy in plan.tasks.items() if policy.results and policy.results.compression]
     compressed = [f'[tasks."{glob}"]' for glob in globs]
     fix = 'write result_compression = "gzip" in [celery], or results = { compression = "gzip" } in a policy'
-    if not HAS_RESULT_COMPRESSION:
-        fix = 'write results = { compression = "gzip" } in a policy, because this Celery ignores result_compression'
-    elif settings.get("result_compression"):
+    if settings.get("result_compression"):
         compressed = ["result_compression"]
     return _build_checklist_item(
         "large results are compressed",

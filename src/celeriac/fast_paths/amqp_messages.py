@@ -23,14 +23,14 @@ from celeriac.fast_paths.amqp_tables import (
 #: py-amqp 5.3 and 5.4 differ in field types that this module leaves to py-amqp.
 COPIED = {
     "amqp.method_framing:frame_handler": ("ad86c0abc725",),
-    "amqp.method_framing:frame_writer": ("2cfeebd69677", "df176d933544"),
-    "amqp.serialization:_read_item": ("73975d61cc68", "8818d7d5673e"),
+    "amqp.method_framing:frame_writer": ("df176d933544",),
+    "amqp.serialization:_read_item": ("8818d7d5673e",),
     "amqp.serialization:_write_item": ("850753dbaa2e",),
     "amqp.serialization:_write_table": ("a6fd12aad3f6",),
     "amqp.serialization:decode_properties_basic": ("9e80768a695b",),
     "amqp.serialization:GenericContent._serialize_properties": ("2ba3a3b5742c",),
     "amqp.abstract_channel:AbstractChannel.dispatch_method": ("333fd3818564",),
-    "amqp.channel:Channel._basic_publish": ("dcf1f9c37735", "eb8bb1cda28f"),
+    "amqp.channel:Channel._basic_publish": ("eb8bb1cda28f",),
 }
 
 #: Frame type, channel, frame size, class and method.

@@ -14,8 +14,8 @@ from celeriac.fast_paths.source_digests import is_fast_path_enabled
 
 #: The supported Celery versions differ only in how they truncate.
 COPIED = {
-    "celery.utils.saferepr:_saferepr": ("b6e5f78a0c6f", "e7e9131af987"),
-    "celery.utils.saferepr:reprstream": ("598a92e91932", "8ade95a7a6b4"),
+    "celery.utils.saferepr:_saferepr": ("b6e5f78a0c6f",),
+    "celery.utils.saferepr:reprstream": ("598a92e91932",),
     "celery.utils.saferepr:_format_chars": ("90414dcc8529",),
 }
 

@@ -17,10 +17,9 @@ from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.python import cached_property
 from celeriac.internals.sending import PreparedSendTask, check_arguments
 
-#: The digests are those of Celery 5.7 and 5.6.
 COPIED = {
-    "celery.app.task:Task.apply_async": ("03a573f641d6", "6604bf791951"),
-    "celery.app.base:Celery.send_task": ("c7078d30eb6d", "ee23a1349fc7"),
+    "celery.app.task:Task.apply_async": ("03a573f641d6",),
+    "celery.app.base:Celery.send_task": ("c7078d30eb6d",),
 }
 
 #: The options that the fast path supports.
@@ -164,7 +163,6 @@ def _check_and_prepare_call(
     check_arguments(task, args, kwargs)
     shadow = shadow or task.shadow_name(args, kwargs, options)
     options = {**task._get_exec_options(), **options}
-    dump_models = getattr(task, "_dump_pydantic_arguments", None)  # new in Celery 5.7
-    if dump_models is not None and options.get("serializer") != "pickle":
-        args, kwargs = dump_models(args, kwargs)
+    if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
+        args, kwargs = task._dump_pydantic_arguments(args, kwargs)
     return args, kwargs, shadow, options

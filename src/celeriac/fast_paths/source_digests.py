@@ -12,7 +12,7 @@ from typing import Any
 import celery
 
 #: The minor versions of Celery that the tests run on. A new one can change any method that Celeriac overrides.
-TESTED_CELERY_VERSIONS = ("5.5", "5.6", "5.7")
+TESTED_CELERY_VERSIONS = ("5.7",)
 UNTESTED_CELERY_FIX = f"upgrade Celeriac, or install 'celery=={TESTED_CELERY_VERSIONS[-1]}.*'"
 
 #: A comma-separated list of fast paths to disable, or "all". Use it for benchmarks, or to rule out a fast path as

@@ -21,11 +21,10 @@ from kombu.utils.imports import symbol_by_name
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.fast_paths.tracer import build_fast_tracer
 
-#: Celery 5.6 and 5.7 differ in how they handle ETA tasks, which never use the fast path.
 COPIED = {
-    "celery.worker.strategy:default": ("5ead06955c37", "cb4f8f8a98e1"),
+    "celery.worker.strategy:default": ("5ead06955c37",),
     "celery.worker.request:create_request_cls": ("ebf35ba6287b",),
-    "celery.worker.consumer.consumer:Consumer.create_task_handler": ("7582ae1e7600", "6dacbe60767a"),
+    "celery.worker.consumer.consumer:Consumer.create_task_handler": ("7582ae1e7600",),
 }
 
 

@@ -27,27 +27,20 @@ from celeriac.fast_paths.retries import select_trace_info_class
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.celery import STANDARD_FIELDS
 
-#: The digests are those of Celery 5.7 and, if it differs, 5.6.3.
 COPIED = {
-    "celery.backends.base:Backend._get_result_meta": (
-        "b3c23555f12a",
-        "11f97bbe5a52",
-    ),  # in `internals.backends`
+    "celery.backends.base:Backend._get_result_meta": ("b3c23555f12a",),  # in `internals.backends`
     "celery.app.base:Celery.now": ("bd331505c5e4",),
-    "celery.app.trace:build_tracer": ("bcc8fd527261", "bb9104dd7b39"),
+    "celery.app.trace:build_tracer": ("bcc8fd527261",),
     "celery.app.trace:_install_stack_protection": ("2aae7ea32204",),
     "celery.utils.threads:_LocalStack.push": ("84c0208fe064",),
     "celery.utils.threads:_LocalStack.pop": ("972524eac88a",),
     "celery.utils.threads:Local.__setattr__": ("a2b9c7b645af",),
-    "celery.app.trace:fast_trace_task": ("74f70ce15835", "fc0a7404c9cc"),
+    "celery.app.trace:fast_trace_task": ("74f70ce15835",),
     "celery.app.task:Context.__init__": ("b4794317cb1c",),
-    "celery.app.task:Context.update": ("f7e11dcebf54", "601c5469e703"),
+    "celery.app.task:Context.update": ("f7e11dcebf54",),
     "celery.app.task:Context._get_custom_headers": ("7d7de387cbb7",),
 }
-#: Celery 5.7 adds the time limits to the request and the runtime to `task_success`, and fails a task whose callbacks
-#: cannot be sent without treating that as an internal error.
-_IS_5_7 = hasattr(Context, "time_limit")
-_CALLBACK_FAILURES = (EncodeError, OperationalError) if _IS_5_7 else EncodeError
+_CALLBACK_FAILURES = (EncodeError, OperationalError)
 #: The code object of Celery's tracers, used to detect a replaced tracer.
 _TRACER = next(
     (
@@ -136,9 +129,7 @@ def _build_minimal_tracer(
                     return 1, exc_info, None
                 runtime = monotonic() - started_at
                 if success_signal.receivers:
-                    success_signal.send(
-                        sender=task, result=returned, **({"runtime": runtime} if _IS_5_7 else {})
-                    )
+                    success_signal.send(sender=task, result=returned, runtime=runtime)
                 text = (
                     fast_saferepr(returned, task.resultrepr_maxsize)
                     if is_logged or are_events_enabled()
@@ -237,7 +228,7 @@ def _build_request_context(
             {name: request[name] for name in request if name in custom_names} if custom_names else None
         )
     limits = request.get("timelimit")
-    if limits and _IS_5_7:
+    if limits:
         fields["time_limit"], fields["soft_time_limit"] = limits
     return context
 

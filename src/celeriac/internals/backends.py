@@ -1,19 +1,12 @@
-"""Base class for result backends, which exposes Celery's private methods uniformly on Celery 5.6 and 5.7.
-
-Celery 5.6 retries only when it stores or reads a result, and does not compress results. This module backports the
-retries and the compression format of 5.7.
-"""
+"""Base class for result backends, which exposes Celery's private methods."""
 
 import time
 from collections.abc import Callable
 from datetime import datetime
-from functools import partial
 from typing import Any
 
 from celery import Celery, states
 from celery.backends import base as stock
-from celery.exceptions import BackendGetMetaError, BackendStoreError
-from celery.utils.time import get_exponential_backoff_interval
 from kombu import compression
 
 from celeriac.fast_paths import tracer
@@ -23,8 +16,6 @@ from celeriac.internals.python import cached_property
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
-#: Whether `result_compression` applies. Celery 5.6 ignores it, and its clients could not read such results.
-HAS_RESULT_COMPRESSION = hasattr(stock.Backend, "supports_result_compression")
 
 
 def compress_result(payload: Any, method: str) -> bytes:
@@ -33,90 +24,7 @@ def compress_result(payload: Any, method: str) -> bytes:
     return b"".join((_COMPRESSED, content_type.encode(), b"\0", body))
 
 
-class _Celery56Backport(stock.Backend):
-    """Backports Celery 5.7's retries and decompression to 5.6."""
-
-    compression = None
-    _store_result: Any
-    _get_task_meta_for: Any
-
-    def _ensure_retryable(
-        self,
-        func: Callable[..., Any],
-        *args: Any,
-        fallback_exc: Callable[[str], Exception] | None = None,
-        fallback_msg: str = "",
-        max_retries: int | None = None,
-        **kwargs: Any,
-    ) -> Any:
-        retry_limit = self.max_retries if max_retries is None else max_retries
-        tries = 0
-        while True:
-            try:
-                return func(*args, **kwargs)
-            except Exception as error:
-                if not (self.always_retry and self.exception_safe_to_retry(error)):
-                    raise
-                if tries >= retry_limit:
-                    if fallback_exc is not None:
-                        raise fallback_exc(fallback_msg) from error
-                    raise
-                tries += 1
-                shortest_ms, longest_ms = (
-                    self.base_sleep_between_retries_ms,
-                    self.max_sleep_between_retries_ms,
-                )
-                self._sleep(get_exponential_backoff_interval(shortest_ms, tries, longest_ms, True) / 1000)
-
-    def store_result(
-        self,
-        task_id: str,
-        result: Any,
-        state: str,
-        traceback: str | None = None,
-        request: Any = None,
-        **kwargs: Any,
-    ) -> Any:
-        value = self.encode_result(result, state)
-        self._ensure_retryable(
-            self._store_result, task_id, value, state, traceback, request=request,
-            fallback_exc=partial(BackendStoreError, task_id=task_id, state=state),
-            fallback_msg="failed to store result on the backend", **kwargs,
-        )  # fmt: skip
-        return value
-
-    def encode_result(self, result: Any, state: str) -> Any:
-        # Celery 5.6 cannot encode an error that is not an `Exception`, such as `asyncio.CancelledError`.
-        if state in states.EXCEPTION_STATES and isinstance(result, BaseException):
-            return self.prepare_exception(result)
-        return super().encode_result(result, state)
-
-    def get_task_meta(self, task_id: str, cache: bool = True) -> Any:
-        self._ensure_not_eager()
-        if cache and task_id in self._cache:
-            return self._cache[task_id]
-        meta = self._ensure_retryable(
-            self._get_task_meta_for, task_id,
-            fallback_exc=partial(BackendGetMetaError, task_id=task_id), fallback_msg="failed to get meta",
-        )  # fmt: skip
-        if cache and meta.get("status") == states.SUCCESS:
-            self._cache[task_id] = meta
-        return meta
-
-    def forget(self, task_id: str) -> None:
-        self._cache.pop(task_id, None)
-        self._ensure_retryable(self._forget, task_id)
-
-    def decode(self, payload: Any) -> Any:
-        if isinstance(payload, memoryview):
-            payload = payload.tobytes()
-        if isinstance(payload, bytes | bytearray) and payload.startswith(_COMPRESSED):
-            content_type, _, body = payload.removeprefix(_COMPRESSED).partition(b"\0")
-            payload = compression.decompress(body, content_type.decode())
-        return super().decode(payload)
-
-
-_Backend: Any = stock.Backend if hasattr(stock.Backend, "_ensure_retryable") else _Celery56Backport
+_Backend: Any = stock.Backend
 
 
 class Backend(_Backend):

@@ -9,14 +9,13 @@ from functools import lru_cache, partial
 from types import FrameType
 from typing import Any
 
-from celery import VERSION, Celery, _state
+from celery import Celery, _state
 from celery import canvas as stock
 from celery.app import base
 from celery.app.annotations import resolve_all
 from celery.app.task import Context, Task
 from celery.canvas import _chain, _chord
 from celery.schedules import crontab
-from celery.utils.functional import arity_greater
 from kombu.utils.objects import cached_property
 
 from celeriac.internals.validation import find_pydantic_wrapper
@@ -36,8 +35,6 @@ STANDARD_FIELDS = frozenset({*vars(Context), "lang", "task", "argsrepr", "kwargs
 EncodedBody = tuple[Any, str | None, str | None]
 #: The built-in tasks that call another task for each item. Their keyword argument `task` is its signature.
 MAP_TASKS = ("celery.map", "celery.starmap")
-#: Whether `send_task` applies the options of a task that the app has, as `apply_async` does.
-SEND_TASK_READS_OPTIONS = VERSION >= (5, 7)
 
 
 def default_and_current_apps() -> tuple[Celery | None, Celery | None]:
@@ -235,7 +232,7 @@ def import_path_of(implementation: object) -> str:
 
 #: The Celery function that acquires a producer and sends a group's tasks in sequence.
 _GROUP_SENDER_CODE = getattr(getattr(stock.group, "_apply_tasks", None), "__code__", None)
-#: How many frames above the pool's `acquire` to search for that function. Celery 5.6 needs one fewer.
+#: How many frames above the pool's `acquire` to search for that function.
 _MAX_STACK_DEPTH = 3
 
 
@@ -311,8 +308,4 @@ def is_called_as_function(errback: Any) -> bool:
     header = getattr(errback.type, "__header__", None)
     if header is None or isinstance(header, partial):
         return False
-    backend = errback.type.backend
-    # Since 5.7, the signature's own arguments do not count.
-    if hasattr(backend, "_errback_arity_greater"):
-        return bool(backend._errback_arity_greater(errback, 1))
-    return bool(arity_greater(header, 1))
+    return bool(errback.type.backend._errback_arity_greater(errback, 1))

@@ -1,9 +1,8 @@
-"""Access to an app's settings that is correct for every way to configure it, on every supported Celery.
+"""Access to an app's settings that is correct for every way to configure it.
 
 A setting has up to three names: `task_routes`, the same with the app's namespace, as in Django's `CELERY_TASK_ROUTES`,
 and the name from before Celery 4, `CELERY_ROUTES`. It can be in several layers: the assignments, the configuration
-object and the defaults. Celery 5.7 searches one layer at a time. Earlier versions search one name at a time, so a
-namespaced setting hides an assignment to `conf.task_routes`, and their `value_set_for` knows only one name.
+object and the defaults. Celery searches one layer at a time.
 
 Reading `conf.name` always returns the value that Celery uses. Everything else goes through this module.
 """
@@ -31,9 +30,6 @@ KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
     "redis_backend_health_check_interval",
     "redis_client_name",
     "result_backend_thread_safe",
-    # These are new in Celery 5.7, and Celeriac's result backends implement them for all versions.
-    "result_chord_expires",
-    "result_failure_expires",
 }
 
 #: The uppercase setting names from before Celery 4, which it still reads.
@@ -41,7 +37,6 @@ OLD_SETTINGS: frozenset[str] = frozenset(_OLD_SETTING_KEYS)
 
 _MARKER = object()
 _View: Any = ConfigurationView  # Its annotations are wrong.
-_SEARCHES_BY_LAYER: bool = _View({"a": True}, [{"X_A": False}], prefix="X")["a"]
 
 
 def is_set(conf: Any, name: str) -> bool:
@@ -262,14 +257,8 @@ class FastSettingReader:
         if conf is not self._conf:
             self._names = _names(conf.finalize(), self._name)
             self._conf = conf
-        if _SEARCHES_BY_LAYER:
-            for layer in conf.maps:
-                for name in self._names:
-                    if name in layer:
-                        return layer[name]
-        else:
+        for layer in conf.maps:
             for name in self._names:
-                for layer in conf.maps:
-                    if name in layer:
-                        return layer[name]
+                if name in layer:
+                    return layer[name]
         return getattr(conf, self._name)

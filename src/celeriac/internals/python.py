@@ -22,7 +22,6 @@ else:
         """A cached property that gives every thread the same value: the first one that was computed.
 
         From Python 3.12, threads that read `functools.cached_property` concurrently can each get a different value.
-        In Python 3.11, it holds one lock for all instances, which a forked child can inherit in the locked state.
 
         A property that overrides an attribute of a base class does not have this guarantee.
         """
@@ -45,12 +44,9 @@ else:
 def would_lose_cancellation(frame: FrameType) -> bool:
     """Return whether the innermost frame of a coroutine is in a library that would not pass on a `CancelledError`.
 
-    asgiref raises a new one. Before Python 3.12, `wait_for` drops it if its future has just finished.
+    asgiref raises a new one.
     """
-    module = frame.f_globals.get("__name__")
-    if module == "asyncio.tasks" and frame.f_code.co_name == "wait_for" and "waiter" in frame.f_locals:
-        return bool(frame.f_locals["fut"].done())
-    return module == "asgiref.sync"
+    return frame.f_globals.get("__name__") == "asgiref.sync"
 
 
 def suspended_frames(awaited: object) -> list[FrameType]:

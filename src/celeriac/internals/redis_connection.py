@@ -4,7 +4,7 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from redis import VERSION, Connection, SSLConnection
+from redis import Connection, SSLConnection
 from redis.exceptions import (
     AskError,
     ConnectionError,  # noqa: A004
@@ -94,11 +94,6 @@ class MasterTlsConnection(_MasterFollowingMixin, SSLConnection):
 def socket_of_connection(connection: Any) -> Any:
     """Return a connection's socket for polling, or None if it is closed."""
     return connection._sock
-
-
-def acquire_pool_connection(pool: Any) -> Any:
-    """Take a connection from a pool. redis-py requires a command name before 5.3, and deprecates it from then on."""
-    return pool.get_connection() if VERSION >= (5, 3) else pool.get_connection("_")
 
 
 def create_unpooled_connection(pool: Any) -> Any:

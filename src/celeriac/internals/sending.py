@@ -7,19 +7,15 @@ from typing import Any
 
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
-from celery.app.defaults import DEFAULTS
 from celery.exceptions import QueueNotFound
 from kombu.entity import Queue
 
-from celeriac.fast_paths.reprs import DEFAULT_LEVELS, wrap_message_factory_with_fast_reprs
+from celeriac.fast_paths.reprs import wrap_message_factory_with_fast_reprs
 from celeriac.internals.celery import MAP_TASKS
 from celeriac.internals.configuration import FastSettingReader
 
-#: True while Celery is publishing a finished task's callbacks, which it retries itself. Celery 5.6 does not have
-#: this retry.
-_IS_PUBLISHING_CALLBACKS: ContextVar[bool] = getattr(
-    stock_amqp, "_callback_publish_retry", ContextVar("celeriac-follows", default=False)
-)
+#: True while Celery is publishing a finished task's callbacks, which it retries itself.
+_IS_PUBLISHING_CALLBACKS: ContextVar[bool] = stock_amqp._callback_publish_retry
 #: Returns the current value of `_IS_PUBLISHING_CALLBACKS`.
 follows_from_a_task: Callable[[], bool] = _IS_PUBLISHING_CALLBACKS.get
 
@@ -76,8 +72,6 @@ class AMQP(stock_amqp.AMQP):
         """Return a faster equivalent of `create` if it is Celery's own `as_task_v2`, and otherwise `create`."""
         if create != self.as_task_v2:
             return create
-        if "task_repr_maxlevels" not in DEFAULTS:  # added in Celery 5.7
-            return wrap_message_factory_with_fast_reprs(create, lambda: DEFAULT_LEVELS)
         return wrap_message_factory_with_fast_reprs(
             create, FastSettingReader(self.app, "task_repr_maxlevels")
         )

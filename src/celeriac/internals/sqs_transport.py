@@ -5,7 +5,6 @@ from typing import Any
 from kombu.transport import SQS as stock  # noqa: N811 - a module
 from kombu.transport import virtual
 
-from celeriac.internals.python import cached_property
 from celeriac.internals.transports import Channel as VirtualChannel
 
 
@@ -29,12 +28,6 @@ class Channel(VirtualChannel, stock.Channel):
     def _restore(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.requeue_message(message)
 
-    @cached_property
-    def _queue_cache(self) -> dict[str, str]:
-        # Before 5.7, kombu has one cache for all connections, which mixes up queues in different accounts or regions.
-        urls: dict[str, str] = vars(self.connection).setdefault("_queue_cache", {})
-        return urls
-
     @property
     def cached_queue_urls(self) -> dict[str, str]:
         """kombu's cache of queue URLs, by SQS queue name. Removing an entry forces a new lookup."""
@@ -46,7 +39,7 @@ class Channel(VirtualChannel, stock.Channel):
 
     def subscribe_to_fanout_exchange(self, queue: str) -> None:
         """Subscribe a queue to the SNS topic of its fanout exchange, if kombu's `supports_fanout` is set."""
-        if self.supports_fanout and hasattr(self, "_subscribe_queue_to_fanout_exchange_if_required"):
+        if self.supports_fanout:
             self._subscribe_queue_to_fanout_exchange_if_required(queue)
 
     def decode_optional_base64_body(self, body: Any) -> bytes:

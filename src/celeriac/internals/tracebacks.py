@@ -26,8 +26,6 @@ def release_frames(exc_info: ExceptionInfo) -> None:
         with suppress(RuntimeError):  # The frame is still running.
             if not frame.f_code.co_flags & _SUSPENDABLE:
                 frame.clear()
-            # Before Python 3.13, billiard's read of this attribute has made a copy, which only another read updates.
-            _ = frame.f_locals
     pending: list[object] = [error]
     seen = set()
     while pending:

@@ -2,24 +2,17 @@
 
 import threading
 from collections.abc import Callable, Iterable
-from inspect import signature
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from billiard import common
 from billiard.einfo import ExceptionInfo
-from celery import signals, version_info
-from celery.app.events import Events
-from celery.events.dispatcher import EventDispatcher
-from celery.exceptions import Reject, TimeLimitExceeded
+from celery import signals
 from celery.fixups.django import DjangoFixup
-from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
 
 from celeriac.internals.python import cached_property
-
-_IS_BEFORE_5_7 = version_info < (5, 7)
 
 
 class Request(CeleryRequest):
@@ -33,6 +26,10 @@ class Request(CeleryRequest):
         def send_event(self, type: str, **fields: object) -> None: ...  # noqa: A002 - Celery's name
         def maybe_expire(self) -> bool | None: ...
         def info(self, safe: bool = False) -> dict[str, Any]: ...
+        def on_failure(
+            self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
+        ) -> None: ...
+        def on_timeout(self, soft: bool, timeout: float) -> None: ...
         def acknowledge(self) -> None: ...
         def reject(self, requeue: bool = False) -> None: ...
 
@@ -71,9 +68,6 @@ class Request(CeleryRequest):
     def on_revoked(self, *, is_expired: bool) -> None:
         """Handle a revoked or expired task. This hook runs before the message is acknowledged."""
 
-    def call_on_failure(self, error: BaseException, exc_info: ExceptionInfo) -> None:
-        """Call the task's `on_failure` method. This hook runs after a hard time limit, where Celery 5.7 does that."""
-
     def on_revocation_error(self, error: Exception) -> None:
         """Handle an error while a revocation is being stored, after which Celery would not settle the message."""
         raise error
@@ -86,82 +80,17 @@ class Request(CeleryRequest):
             self.on_revocation_error(error)
 
     def has_stored_success(self) -> bool:
-        """Return whether the task stored a success before its process died. Always False on Celery 5.6."""
-        was_stored = getattr(self, "_success_was_stored", None)
-        return was_stored is not None and bool(was_stored())
-
-    def on_failure(
-        self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
-    ) -> None:
-        """Handle a failure. A rejection without requeueing is stored as one, which Celery does only from 5.7."""
-        error = getattr(exc_info.exception, "exc", exc_info.exception)
-        if _IS_BEFORE_5_7 and isinstance(error, Reject) and not error.requeue:
-            self.task.backend.mark_as_failure(
-                self.id, error, request=self._context, store_result=self.store_errors
-            )
-            self._announce_failure(error, exc_info, sends_event=send_failed_event)
-        super().on_failure(exc_info, send_failed_event=send_failed_event, return_ok=return_ok)
-
-    def on_timeout(self, soft: bool, timeout: float) -> None:
-        """Handle a time limit without help from `on_failure`, which Celery needs for a hard one before 5.7."""
-        super().on_timeout(soft, timeout)
-        if soft or not _IS_BEFORE_5_7:
-            return
-        if not state.should_terminate:
-            try:
-                raise TimeLimitExceeded(timeout)  # noqa: TRY301 - receivers expect a traceback
-            except TimeLimitExceeded as error:
-                info = ExceptionInfo()
-                self.call_on_failure(error, info)
-                self._announce_failure(error, info, sends_event=True)
-        if self.task.acks_late and self.may_run_again_after_timeout():
-            self.reject(requeue=True)
-
-    def _announce_failure(self, error: Exception, info: ExceptionInfo, *, sends_event: bool) -> None:
-        signals.task_failure.send(
-            sender=self.task,
-            task_id=self.id,
-            exception=error,
-            args=self.args,
-            kwargs=self.kwargs,
-            traceback=error.__traceback__,
-            einfo=info,
-        )
-        if sends_event:
-            self.send_event("task-failed", exception=repr(error), traceback=info.traceback)
+        """Return whether the task stored a success before its process died."""
+        return bool(self._success_was_stored())
 
     def may_run_again_after_timeout(self) -> bool:
         """Return whether the task is configured to run again after being killed at its hard time limit."""
-        task = self.task
-        # Celery 5.6 has one setting for failures and timeouts.
-        return not getattr(task, "acks_on_timeout", getattr(task, "acks_on_failure_or_timeout", True))
+        return not self.task.acks_on_timeout
 
     def is_retried_when_worker_lost(self) -> bool:
         """Return whether Celery itself retries the task after a worker crash (`retry_on_worker_lost`)."""
         limit = self.task.max_retries
-        is_enabled = getattr(self.task, "retry_on_worker_lost", False)  # new in Celery 5.7
-        return bool(is_enabled) and (limit is None or self._context.retries < limit)
-
-
-class ThreadSafeEventDispatcher(EventDispatcher):
-    """Keeps the events that other threads add during a flush, which Celery drops before 5.7."""
-
-    def flush(self, errors: bool = True, groups: bool = True) -> None:
-        """Send the buffered events."""
-        super().flush(errors=errors, groups=False)
-        if not groups:
-            return
-        with self.mutex:
-            for group, events in list(self._group_buffer.items()):
-                if batch := events[:]:
-                    self._publish(batch, self.producer, f"{group}.multi")
-                    del events[: len(batch)]
-
-
-def make_event_dispatcher_thread_safe(app: Any) -> None:
-    """Use `ThreadSafeEventDispatcher` if Celery needs it, unless the app has another dispatcher class."""
-    if _IS_BEFORE_5_7 and app.events.dispatcher_cls == Events.dispatcher_cls:
-        app.events.dispatcher_cls = ThreadSafeEventDispatcher
+        return bool(self.task.retry_on_worker_lost) and (limit is None or self._context.retries < limit)
 
 
 class FixedPrefetchMixin:
@@ -186,14 +115,6 @@ def close_django_connections(app: Any) -> None:
     for fixup in app._fixups:
         if isinstance(fixup, DjangoFixup):
             fixup.worker_fixup.close_database()
-
-
-def cancel_request(request: Any, pool: Any) -> None:
-    """Cancel a running task as Celery's cold shutdown does. Celery 5.5 stores RETRY even if it is redelivered."""
-    if "emit_retry" in signature(CeleryRequest.cancel).parameters:
-        request.cancel(pool, emit_retry=not request.task.acks_late)
-    else:
-        request.cancel(pool)
 
 
 def call_while_joining(pool: Any, function: Callable[[], None]) -> None:

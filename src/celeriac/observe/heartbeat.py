@@ -150,9 +150,7 @@ class WorkerHeartbeat:
             return
         self._file.phase = self._file.phase if phase is None else phase
         pool = getattr(self._worker, "pool", None)
-        # Before Celery 5.7, gevent's `num_processes` counts only the busy greenlets.
-        size = "limit" if getattr(pool, "is_green", False) else "num_processes"
-        self._file.slots = int(getattr(pool, size, None) or 0)
+        self._file.slots = int(getattr(pool, "num_processes", None) or 0)
         self._file.slot_failures = getattr(pool, "failures", [])
         self._file.busy = len(state.active_requests)
         self._file.ended = max(sum(state.total_count.values()) - self._file.busy, 0)

@@ -10,8 +10,7 @@ from pathlib import Path, PurePosixPath
 
 def cpu_count() -> int:
     """Count the CPUs this process may use, within the limit of its container or systemd unit."""
-    get_affinity = getattr(os, "sched_getaffinity", None)  # macOS does not have it
-    count = len(get_affinity(0)) if get_affinity else os.cpu_count() or 1
+    count = os.process_cpu_count() or 1
     return min(count, cgroup_cpu_limit() or count)
 
 

@@ -46,7 +46,6 @@ def send_many(
     if app.conf.task_always_eager:
         return [_send_call(app, call, {}) for call in call_list]
     with app.producer_or_acquire(None) as producer:
-        # kombu has batches since 5.7.
         collecting: Any = getattr(producer, "collect_batch", None) or getattr(producer, "batch", nullcontext)
         with collecting():
             if not span:

@@ -8,10 +8,7 @@ from types import FrameType
 
 def ignores_cancellation(frame: FrameType) -> bool:
     """Return whether a frame may be inside `suppress(CancelledError)`, or a `try` block that does the same."""
-    try:
-        blocks = _ignoring_blocks(frame.f_code.co_filename)
-    except SystemError:  # Python 3.11's parser fails if a finalizer uses it meanwhile, as a traceback does.
-        return True
+    blocks = _ignoring_blocks(frame.f_code.co_filename)
     return any(frame.f_lineno in lines for lines in blocks)
 
 

@@ -39,11 +39,6 @@ result_expires = 604800
 JSON = {"task_serializer": "json", "result_expires": 3600, "result_compression": "gzip"}
 
 
-@pytest.fixture(autouse=True)
-def _celery_compresses_results(monkeypatch):
-    monkeypatch.setattr("celeriac.doctor.checklist.HAS_RESULT_COMPRESSION", True)
-
-
 def written(folder: Path, text: str) -> Path:
     (folder / "celeriac.toml").write_text(text)
     (folder / "shop_tasks.py").write_text("")
@@ -77,17 +72,6 @@ def test_missing_items_are_reported_with_location_and_fix(tmp_path, changed, int
     [item] = [it for it in evaluate_checklist(plan, JSON) if not it.kept]
     assert item.where == where
     assert item.fix
-
-
-def test_only_a_policy_counts_as_compression_if_celery_ignores_the_setting(tmp_path, monkeypatch):
-    monkeypatch.setattr("celeriac.doctor.checklist.HAS_RESULT_COMPRESSION", False)
-    plan = read_plan(written(tmp_path, READY), environ={"FLOWER_AUTH": "ann:pw"})
-    [item] = [it for it in evaluate_checklist(plan, JSON) if not it.kept]
-    assert "ignores result_compression" in item.fix
-
-    with_policy = READY.replace("[metrics]", 'results = { compression = "gzip" }\n[metrics]')
-    plan = read_plan(written(tmp_path, with_policy), environ={"FLOWER_AUTH": "ann:pw"})
-    assert all(item.kept for item in evaluate_checklist(plan, JSON))
 
 
 def test_console_takes_the_place_of_flower(tmp_path):

@@ -16,7 +16,6 @@ from celeriac.internals.celery import (
     set_default_and_current_apps,
 )
 from celeriac.internals.configuration import OLD_SETTINGS
-from celeriac.internals.worker import make_event_dispatcher_thread_safe
 
 
 def test_current_apps_can_be_saved_and_restored():
@@ -59,21 +58,3 @@ def test_settings_of_celery_3_are_known():
 def test_a_crontab_gives_its_fields_as_they_were_written():
     cron = crontab("*/5", "1,2", day_of_week="mon", day_of_month="1-7", month_of_year="*/2")
     assert original_crontab_fields(cron) == ("*/5", "1,2", "1-7", "*/2", "mon")
-
-
-def test_event_that_is_added_during_a_flush_is_kept():
-    app = Celery("events", broker="memory://", set_as_current=False)
-    make_event_dispatcher_thread_safe(app)
-    sent = []
-    with app.connection_for_write() as connection:
-        dispatcher = app.events.Dispatcher(connection, buffer_group={"task"})
-
-        def publish(events, **_):
-            sent.extend(event["type"] for event in events)
-            dispatcher.send("task-succeeded")
-
-        dispatcher.producer.publish = publish
-        dispatcher.send("task-started")
-        dispatcher.flush()
-        dispatcher.flush()
-    assert sent == ["task-started", "task-succeeded"]

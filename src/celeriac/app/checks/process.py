@@ -41,9 +41,9 @@ class ProcessChecks:
         if self._has_checked_results or "worker" in self._passed:
             return
         plan = configured_plan(app)
-        if is_host_local_store(plan.results) and not is_host_local_store(plan.broker):
-            if error := StoreRecord(plan).compare("results", is_needed=True):
-                raise error
+        is_private = is_host_local_store(plan.results) and not is_host_local_store(plan.broker)
+        if is_private and (error := StoreRecord(plan).compare("results", is_needed=True)):
+            raise error
         self._has_checked_results = True
 
     def list_needed_stores(self, app: Celery, role: Role) -> Iterator[StoreName]:
