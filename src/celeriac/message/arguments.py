@@ -30,6 +30,7 @@ from weakref import WeakKeyDictionary
 from celery.local import Proxy
 
 from celeriac.internals.celery import unproxy
+from celeriac.internals.python import signature_of
 
 #: The call does not have the argument, and the task has no default for it.
 OMITTED = object()
@@ -96,7 +97,7 @@ def _cached_by_task[T](read: Callable[[Any], T]) -> Callable[[Any], T]:
 def declared_signature(task: Any) -> Signature | None:
     """Return the signature of a task's function, beneath its decorators and without `self`, if it has one."""
     try:
-        return inspect.signature(_declared_run(task))
+        return signature_of(_declared_run(task))
     except TypeError, ValueError:
         return None
 
@@ -290,7 +291,7 @@ def _layers(task: Any) -> list[_Layer]:
     layers = []
     arrival = _Arrival()
     for method in _own_call_methods(task):
-        layer = _Layer(inspect.signature(method), arrival.shifted(1))
+        layer = _Layer(signature_of(method), arrival.shifted(1))
         layers.append(layer)
         callee, arrival = _follow_arguments(method, layer, (".run", ".__call__"))
         if callee.endswith(".run"):
@@ -325,7 +326,7 @@ def _layers_of_function(function: Any, arrival: _Arrival) -> Iterator[_Layer]:
         if isinstance(function, _CACHED_FUNCTION):
             function = function.__wrapped__
             continue
-        layer = _Layer(inspect.signature(function, follow_wrapped=False), arrival)
+        layer = _Layer(signature_of(function, follow_wrapped=False), arrival)
         wrapped = getattr(function, "__wrapped__", None)
         declared = getattr(function, "__signature__", None)
         if declared is not None and declared is getattr(wrapped, "__signature__", None):
@@ -345,10 +346,10 @@ def _layers_of_function(function: Any, arrival: _Arrival) -> Iterator[_Layer]:
 
 def _signature_of_code(function: Any) -> Signature:
     if type(function) is not FunctionType:
-        return inspect.signature(function)
+        return signature_of(function)
     bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
     bare.__kwdefaults__ = function.__kwdefaults__
-    return inspect.signature(bare)
+    return signature_of(bare)
 
 
 def _enclosed_functions(function: Any) -> dict[str, Any]:
