@@ -2,12 +2,10 @@
 #   make test ARGS="-k lease"      run some of the tests
 #   make test JOBS=0               run one test at a time, in one process
 #   make bench ARGS="--rounds 5"   run more benchmark rounds
-#   make PYTHON=python3.13 test    use another Python than python3; CI uses 3.15, and the oldest supported is 3.11
-#   make test CELERY=5.6           use another Celery for the tests, the examples or the applications
+#   make PYTHON=python3.15 test    use another Python than python3
 #   make UV=uv test                install the development dependencies with uv
 
 PYTHON ?= python3
-OLDEST_PYTHON ?= python3.11
 ARGS ?=
 # Tests spend much of their time waiting for other processes, so three of them fill two cores.
 JOBS ?= 3
@@ -19,34 +17,11 @@ DEV := $(VENV)/.dev-installed
 BENCH := build/bench
 PEERS := $(BENCH)/.installed
 # The environment build/celery-NAME has VERSIONS_NAME in place of the locked versions.
-VERSIONS_lowest := celery==5.5.0 kombu==5.5.2 redis==5.0.1 sqlalchemy==2.0.0 amqp==5.3.1 billiard==4.2.1 \
-	msgspec==0.21.0 click==8.1.2 rich==13.3.1 psutil==5.9.4 watchfiles==0.21.0 alembic==1.12.0 prometheus-client==0.17.0 \
-	jinja2==3.1.0 ruamel-yaml==0.17.21 greenlet==3.0.0 starlette==0.44.0 uvicorn==0.27.0 packaging==23.0 time-machine==3.0.0
-VERSIONS_5.5 := celery==5.5.3 kombu==5.5.4 redis==5.2.1
-VERSIONS_5.6 := celery==5.6.3 kombu==5.6.2 redis==6.4.0
-VERSIONS_5.7 :=
 # Libraries that hook into Celery, and what they need. OpenTelemetry's instrumentation requires its own release of the SDK.
-VERSIONS_libraries := $(VERSIONS_5.6) celery-singleton==0.3.1 tenant-schemas-celery==5.0.0 django-tenants==4.1.3 \
+VERSIONS_libraries := celery-singleton==0.3.1 tenant-schemas-celery==5.0.0 django-tenants==4.1.3 \
 	ddtrace==4.18.1 ddtrace-internal==0.3.0 bytecode==0.19.3 envier==0.6.1 wrapt==2.5.2 \
 	$(addsuffix ==1.46.2,opentelemetry-api opentelemetry-sdk) \
 	$(addsuffix ==0.67b2,opentelemetry-instrumentation opentelemetry-instrumentation-celery opentelemetry-semantic-conventions)
-LOWEST := build/celery-lowest
-ON_OLDEST_PYTHON = PYTHON="$(OLDEST_PYTHON)" VENV=build/python-oldest
-# Applications are tested on the version that most of them use.
-CELERY ?= 5.6
-APPLICATION_ENV := build/celery-$(CELERY)
-LOWEST_TESTS = tests/contract/test_queue_order.py tests/contract/test_records_letters.py \
-	tests/unit/app tests/unit/internals/test_celery_wrappers.py tests/unit/internals/test_prefork.py $(if $(CELERIAC_TEST_FULL),tests/unit/flow) tests/unit/tasks/test_tasks_retry.py tests/unit/schedule/test_schedule_slots.py \
-	$(addprefix tests/integration/,tasks/test_typed_tasks.py tasks/test_permanent_failures.py) \
-	$(addprefix tests/integration/,publish/test_sending_many.py backends/test_results_worker.py) \
-	tests/integration/transports/sqs/test_sqs_transport.py::test_unreadable_message_is_dead_lettered_and_the_next_is_delivered \
-	tests/integration/transports/sqs/test_sqs_transport.py::test_connections_keep_their_own_urls_for_queues_of_the_same_name \
-	$(addprefix tests/unit/,plan/test_default_coordination_url.py observe/test_metrics_server.py executors/test_asyncio_bridge.py) \
-	$(addprefix tests/unit/,console/test_guard.py console/test_mounting.py cli/test_root_command.py) \
-	tests/unit/testing/test_modes.py::test_async_test_runs_an_async_task \
-	$(addprefix tests/unit/onboarding/,tutorial/test_tutorial_screen.py adopting/test_deployment_comparison.py) \
-	tests/acceptance/test_up_project.py::test_reload_runs_edited_code_and_waits_while_it_is_broken \
-	tests/acceptance/test_adoption_is_reversible.py::test_revert_hands_delayed_tasks_to_stock_workers_with_their_eta
 FORMATTED := src tests benchmarks scripts $(wildcard examples)
 
 # Every pip, including those that tests start, uses the locked versions. This is a URL because pip splits it at spaces.
@@ -54,22 +29,13 @@ space := $(subst ,, )
 export PIP_CONSTRAINT := file://$(subst $(space),%20,$(CURDIR))/constraints.txt
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 UV_INSTALL = $(UV) pip install --python $(VENV) --compile-bytecode --constraints constraints.txt --build-constraints constraints.txt
-# The environments that these tests create get the same versions.
-APPLICATION_PYTEST = PIP_CONSTRAINT="$(dir $(PIP_CONSTRAINT))$(APPLICATION_ENV)/constraints.txt" $(APPLICATION_ENV)/bin/python -m pytest
-# The quick and the long tests use the locked Celery, unless the command line names another.
-ifeq ($(origin CELERY),command line)
-TEST_ENV := $(APPLICATION_ENV)/.installed
-PYTEST = $(APPLICATION_PYTEST) -n $(JOBS) --dist worksteal
-else
-TEST_ENV := $(DEV)
 PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist worksteal
-endif
 
 # If this were set, every process that a test starts would have to compile Celeriac again.
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples oldest-celery oldest-python slow-paths versions cluster containers timing coverage mutants check check-macos newest bench soak release-check previous-release record-release docs package
+.PHONY: help dev demo up test test-all test-integration test-full applications libraries examples slow-paths versions cluster containers timing coverage mutants check check-macos newest bench soak release-check previous-release record-release docs package
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1|\2/p' $(MAKEFILE_LIST) | awk -F'|' '{printf "%-24s %s\n", $$1, $$2}'
@@ -85,30 +51,28 @@ up: $(INSTALLED) ## run the demo's workers in the foreground until Ctrl-C
 test: ## run the quick unit and contract tests
 	@echo "These tests start their own Redis, PostgreSQL and RabbitMQ. Missing ones are installed with apt-get, if possible."
 	@scripts/install-servers quick
-	@$(MAKE) --no-print-directory --silent $(TEST_ENV)
+	@$(MAKE) --no-print-directory --silent $(DEV)
 	$(PYTEST) --stage quick -o "testpaths=tests/released tests/unit tests/contract" $(ARGS)
 
 test-all: test-integration ## run all other tests, as CI does
-	$(if $(ARGS),,$(MAKE) applications oldest-celery slow-paths examples)
+	$(if $(ARGS),,$(MAKE) applications slow-paths examples)
 
 # The directories with the longest tests come first, so that no long test runs alone at the end.
 # These tests wait more than the quick ones, so it takes four to fill two cores.
 test-integration: JOBS = 4
-test-integration: $(TEST_ENV) ## run the tests that use real workers or take seconds, and the combination and network tests
+test-integration: $(DEV) ## run the tests that use real workers or take seconds, and the combination and network tests
 	scripts/install-servers
 	$(PYTEST) --stage long -o "testpaths=$(addprefix tests/,network combination soak released acceptance integration contract unit)" $(ARGS)
 
 test-full: export CELERIAC_TEST_FULL := 1
 test-full: export VERSIONS_TESTS := tests/contract
 test-full: export SLOW_PATHS_TESTS := -n $(JOBS) --dist worksteal
-test-full: check-macos test test-all oldest-python libraries versions cluster containers ## run every variant of every test, on every supported version
-	$(MAKE) applications examples CELERY=5.5
-	$(MAKE) applications examples CELERY=5.7
+test-full: check-macos test test-all libraries versions cluster containers ## run every variant of every test, on every supported version
 
 applications: JOBS = 4
-applications: $(APPLICATION_ENV)/.installed ## run the tests of adoption, the web frameworks and the executor contract on Celery 5.6
+applications: $(DEV) ## run the tests of adoption, the web frameworks and the executor contract
 	scripts/install-servers
-	$(APPLICATION_PYTEST) -n $(JOBS) --dist worksteal --stage applications $(ARGS)
+	$(BIN)/python -m pytest -n $(JOBS) --dist worksteal --stage applications $(ARGS)
 
 libraries: build/celery-libraries/.installed ## run every feature beside Sentry, ddtrace, OpenTelemetry and other libraries
 	scripts/install-servers
@@ -117,18 +81,9 @@ libraries: build/celery-libraries/.installed ## run every feature beside Sentry,
 # Each example starts a whole system, so run one per core. pip skips compiling, because few of the modules are imported.
 examples: JOBS = 2
 examples: export PIP_COMPILE := 0
-examples: $(APPLICATION_ENV)/.installed ## run the example projects and the project templates on real servers and Celery 5.6
+examples: $(DEV) ## run the example projects and the project templates on real servers
 	scripts/install-servers
-	$(APPLICATION_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
-
-# The oldest versions of the required packages have no builds for the newest Python.
-oldest-celery: ## run the compatibility tests with the oldest supported Python, Celery, redis-py and required packages
-	$(MAKE) $(ON_OLDEST_PYTHON) $(LOWEST)/.installed
-	scripts/install-servers quick
-	$(LOWEST)/bin/python -m pytest -n $(JOBS) --dist worksteal -p no:cacheprovider $(LOWEST_TESTS) $(ARGS)
-
-oldest-python: ## run the quick tests with the oldest supported Python
-	$(MAKE) $(ON_OLDEST_PYTHON) test
+	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --timeout 900 tests/examples $(ARGS)
 
 # CI checks the default executor on Redis. `make test-full` checks every executor and transport.
 SLOW_PATHS_TESTS ?= -k processes-redis
@@ -186,7 +141,7 @@ check-macos: $(DEV) ## check the types as they are on macOS
 
 newest: $(DEV) ## update constraints.txt to the newest versions, and test them
 	$(BIN)/python -m pip install --quiet --upgrade --group lock
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate --custom-compile-command "make newest" \
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.15 --no-annotate --custom-compile-command "make newest" \
 		pyproject.toml $(addprefix --group=,dev examples docs mutants) --output-file constraints.txt
 	$(MAKE) check test test-all
 
@@ -256,5 +211,4 @@ $(PEERS): pyproject.toml scripts/make-venv
 	$(BENCH)/saq/bin/python -m pip install --quiet --upgrade 'pip>=25.1'
 	$(BENCH)/venv/bin/python -m pip install --quiet --editable '.[redis,security]' --group bench
 	$(BENCH)/saq/bin/python -m pip install --quiet --group bench-saq
-	$(BENCH)/venv/bin/python -m pip install --quiet --no-deps --upgrade --target $(BENCH)/celery-5.6 'celery==5.6.*' 'kombu==5.6.*'
 	@touch $@

@@ -51,8 +51,6 @@ STAGES = {
     "upgrades": pytest_command("test-integration", "--omitted", "--variants=8", UPGRADES),
     "faults": pytest_command("test-integration", "--full", *FAULTS),
     "recipes": pytest_command("soak", "tests/soak/test_recipes.py"),
-    "celery-5.6": pytest_command("--keep-going test test-integration CELERY=5.6"),
-    "oldest-python": pytest_command("oldest-python"),
     "omitted-long": pytest_command("test-integration", *OMITTED, "--variants=1"),
     "previous-release": pytest_command("previous-release"),
     "omitted-applications": pytest_command("applications", "--omitted", "--variants=1"),

@@ -106,7 +106,7 @@ def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
                 requirement.path,
                 "PLAN-190",
                 f"this needs {problem}.",
-                fix="pip install 'kombu[redis]' 'redis>=5.0.1'",
+                fix="pip install 'kombu[redis]' 'redis>=8'",
             )
 
 
