@@ -56,7 +56,7 @@ EXPECTED: dict[str, Difference] = {}
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     difference = EXPECTED.get(item.name) or EXPECTED.get(item.name.partition("[")[0])
     if difference is None:
         return (yield)

@@ -128,7 +128,7 @@ def test_options_are_exported_only_until_the_command_ends(tmp_path, monkeypatch)
     (tmp_path / "celeriac.toml").write_text("[environments.staging.queues.default]\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
-    monkeypatch.setattr("celeriac.app.load_app", lambda *_: os.environ["CELERIAC_ENV"])
+    monkeypatch.setattr("celeriac.cli.context.load_app", lambda *_: os.environ["CELERIAC_ENV"])
     with click.Context(click.Command("any")):
         assert Project(environment="staging").app() == "staging"
     assert "CELERIAC_ENV" not in os.environ

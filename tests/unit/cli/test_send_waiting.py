@@ -41,7 +41,7 @@ def test_dead_letter_is_looked_for_again_after_a_lookup_that_outlasts_the_timeou
         lookups.append(None)
         return [SimpleNamespace(id="letter")] if len(lookups) > 1 else []
 
-    monkeypatch.setattr("celeriac.control.deadletters.service.DeadLetterService", lambda *_: Mock(page=page))
+    monkeypatch.setattr(send, "DeadLetterService", lambda *_: Mock(page=page))
     monkeypatch.setattr(send, "time", SimpleNamespace(monotonic=lambda: 60.0 * len(lookups), sleep=Mock()))
 
     assert send.wait_for_dead_letter_id(Mock(), "task") == "letter"

@@ -21,7 +21,7 @@ from celeriac.coordination import ABSENT, ConditionalWrite, open_coordination
 from celeriac.coordination.sql import pipeline, stalls
 from celeriac.errors import CoordinationUnavailable
 from celeriac.plan.postgres import parse_url
-from celeriac.system import running_tasks, silence
+from celeriac.system import silence
 from celeriac.system.deadlines import deadline
 from celeriac.system.pool_process import SLOT
 from celeriac.system.running_tasks import RunningTasks
@@ -191,7 +191,7 @@ def test_stopping_worker_waits_for_a_slow_server_until_its_last_outcome_is_store
     postgres_url: str, monkeypatch
 ) -> None:
     running = RunningTasks()
-    monkeypatch.setattr(running_tasks, "RUNNING", running)
+    monkeypatch.setattr(silence, "RUNNING", running)
     monkeypatch.setattr(postgres_connection, "_STOPPING_TIMEOUT_S", 0.3)
     monkeypatch.setattr(postgres_connection, "_USUAL_TIMEOUT_S", NEVER_S)
     monkeypatch.setattr(silence, "_LAST_OUTCOME_S", NEVER_S)
