@@ -584,7 +584,7 @@ def test_forked_child_and_parent_can_share_a_store(store: Coordination, url: str
     assert not store.claim(name, "parent", LONG)
 
 
-def _at_once(count: int, ask: Callable[[Coordination, int], Answer], url: str) -> list[Answer]:
+def _at_once[Answer](count: int, ask: Callable[[Coordination, int], Answer], url: str) -> list[Answer]:
     """Ask from `count` threads, each with a store of its own, all at the same moment."""
     barrier = threading.Barrier(count)
     answers: list[Answer] = []

@@ -9,7 +9,7 @@ Value = TypeVar("Value")
 _LONGEST_BACK_OFF_S = 0.25
 
 
-def eventually(condition: Callable[[], Value], *, within: float = 60.0, every: float = 0.02) -> Value:
+def eventually[Value](condition: Callable[[], Value], *, within: float = 60.0, every: float = 0.02) -> Value:
     """Call `condition` until it returns a true value, and return that value.
 
     An AssertionError from the condition counts as "not yet". `within` and `every` are in seconds. A slow

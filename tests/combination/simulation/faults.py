@@ -435,7 +435,7 @@ def _finish_redis_iteration() -> None:
         INJECTOR.redis_broker.recv(16)
 
 
-def _hand_off_to_redis(call: Callable[[], T]) -> T:
+def _hand_off_to_redis[T](call: Callable[[], T]) -> T:
     def commit() -> T:
         reply = call()
         _finish_redis_iteration()

@@ -137,7 +137,7 @@ def test_sentinel_master_name_of_the_broker(redis_server, tmp_path):
     config.write_text(f"port {port}\nbind 127.0.0.1\nsentinel monitor shop 127.0.0.1 {redis_server.port} 2\n")
     url = f"sentinel://127.0.0.1:{free_port()}/2;sentinel://127.0.0.1:{port}/2"
     command = [shutil.which("redis-server"), config, "--sentinel"]
-    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as sentinel:
+    with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as sentinel:  # noqa: A001
         try:
             eventually(lambda: subprocess.call([shutil.which("redis-cli"), "-p", str(port), "ping"]) == 0)
             plan = Plan(broker=url, coordination=url, folder=tmp_path)
