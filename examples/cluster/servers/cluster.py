@@ -90,6 +90,6 @@ def free_port() -> int:
             port = int(probe.getsockname()[1])
             try:
                 beside.bind(("127.0.0.1", port + 10_000))
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 continue
             return port

@@ -18,7 +18,7 @@ def deliver(subscriber_id, subject, key):
     try:
         subscriber = Subscriber.objects.get(pk=subscriber_id)
         mailer.send(subscriber.email, subject, idempotency_key=f"{key}-{subscriber_id}")
-    except (Subscriber.DoesNotExist, BadAddress):
+    except Subscriber.DoesNotExist, BadAddress:
         return "skipped"
     return "sent"
 
