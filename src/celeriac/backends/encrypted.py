@@ -45,7 +45,7 @@ def must_encrypt(app: Any, request: object, state: object) -> bool:
     if not is_passed_on and not is_encrypted_request(request):
         return False
     guard = message_guard_of(app)
-    return guard is not None and guard.encrypts_results
+    return guard is not None and guard.has_keys
 
 
 def encrypt_result(app: Any, record: bytes | str, summary: bytes | str) -> bytes:
