@@ -1,7 +1,7 @@
 """A `worker_autoscaler` that sizes a worker's pool by the backlog and `max_wait` of its queues."""
 
 import time
-from typing import Any
+from typing import Any, override
 
 from celery import Celery, bootsteps
 from celery.worker import state
@@ -48,6 +48,7 @@ class Autoscaler(CeleryAutoscaler):
         self._prefetch_slots = max_concurrency
         self._scaling_reason = ""
 
+    @override
     def maybe_scale(self, req: Any = None) -> None:
         """Scale according to the latest sample. Calls for an incoming message (`req`) are ignored."""
         if req is None:
@@ -55,7 +56,8 @@ class Autoscaler(CeleryAutoscaler):
             self._apply_scaling_decision()
             self._match_prefetch_to_pool_size()
 
-    def update(self, max: int | None = None, min: int | None = None) -> tuple[int, int]:  # noqa: A002
+    @override
+    def update(self, max: int | None = None, min: int | None = None) -> tuple[int, int]:
         """Change the bounds for `celery control autoscale`. The pool is resized within seconds.
 
         Returns:
@@ -66,10 +68,12 @@ class Autoscaler(CeleryAutoscaler):
             self.min_concurrency = self.min_concurrency if min is None else min
             return self.max_concurrency, self.min_concurrency
 
+    @override
     def info(self) -> dict[str, Any]:
         """Return Celery's fields for `celery inspect stats`, plus the reason for the current pool size."""
         return {**super().info(), "because": self._scaling_reason}
 
+    @override
     def stop(self) -> None:
         self._watcher.stop()
         super().stop()
@@ -139,6 +143,7 @@ def set_starting_size(app: Celery, slots: int) -> None:
             self._minimum = worker.min_concurrency
             worker.min_concurrency = slots
 
+        @override
         def create(self, worker: Any) -> None:
             worker.min_concurrency = worker.autoscaler.min_concurrency = self._minimum
 

@@ -5,7 +5,7 @@ This backend has its own tables. It does not read the results of Celery's `db+po
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, override
 
 lazy from celery import Celery
 
@@ -60,6 +60,7 @@ class PostgresBackend(SqlBackend):
         """Store the outcomes of distinct tasks, and run a query of the broker, with one commit."""
         self._report_refused(self._notifier.database.store_with_query(outcomes, query, *parameters))
 
+    @override
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL for a worker's banner. Celery's own method cannot parse one with several hosts."""
         return str(self.url) if include_password else self._notifier.database.at

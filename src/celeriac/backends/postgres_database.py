@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -319,8 +320,8 @@ def _notify_finished_tasks(session: AutocommitConnection, task_ids: Sequence[str
     keys = [hash_task_id_for_notification(task_id) for task_id in task_ids]
     # The results are already stored, and waiters also poll.
     with suppress(psycopg.Error):
-        for start in range(0, len(keys), _KEYS_PER_NOTIFICATION):
-            marks = " ".join(keys[start : start + _KEYS_PER_NOTIFICATION])
+        for chunk in batched(keys, _KEYS_PER_NOTIFICATION):
+            marks = " ".join(chunk)
             session.fetch_value("SELECT pg_notify($1, $2)", CHANNEL, marks)
 
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from celery import states
 from celery.backends.base import SyncBackendMixin
@@ -14,7 +14,7 @@ from celeriac.backends.base import Payload, observing_timeout, timeout_error
 from celeriac.internals.backends import Backend
 
 #: A task id and its result metadata.
-FinishedResult = tuple[str, Any]
+type FinishedResult = tuple[str, Any]
 _SHORTEST_S = 0.001
 
 
@@ -50,6 +50,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
         """Return the id and payload of each of these tasks that has finished."""
         raise NotImplementedError
 
+    @override
     def wait_for(
         self,
         task_id: str,
@@ -71,6 +72,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
             meta for _, meta in self._wait_for_outcomes({task_id: ()}, timeout, interval, None, on_interval)
         )
 
+    @override
     def iter_native(
         self,
         result: Any,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
 from functools import partial, update_wrapper
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 lazy from celery import Celery
@@ -30,8 +30,6 @@ lazy from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broke
 lazy from celeriac.plan.report import closest_match
 lazy from celeriac.runtime import Runtime
 lazy from celeriac_probe import dotenv
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Project:
@@ -343,7 +341,7 @@ def _load_env_file(_ctx: click.Context, _param: click.Parameter, path: Path | No
             os.environ.setdefault(name, os.fsdecode(value.encode(errors="surrogateescape")))
 
 
-def with_project_options(*, environment: bool = False) -> Callable[[F], F]:
+def with_project_options[F: Callable[..., Any]](*, environment: bool = False) -> Callable[[F], F]:
     """Add `--plan`, `--env`, `--env-file` and `-A` to a command. They override those given before the command.
 
     Args:

@@ -3,7 +3,7 @@
 from typing import Literal
 
 #: Whose tables a connection uses: those of the records, those of another store, or the application's own.
-TableOwner = Literal["records", "store", "application"]
+type TableOwner = Literal["records", "store", "application"]
 _OWNERS: dict[str, TableOwner] = {"state": "records", "outbox": "application"}
 
 #: libpq parameters that the URL can override. The kernel closes a connection whose peer is silent for 15 s.

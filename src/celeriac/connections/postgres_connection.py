@@ -66,7 +66,7 @@ _BINARY_TYPES = (bytes, bytearray, memoryview)
 _STOPPING_TIMEOUT_S, _USUAL_TIMEOUT_S = 3.0, 10.0
 
 #: A statement with the parameters $1, $2 and so on, and their values.
-BoundStatement = tuple[str, Sequence[object]]
+type BoundStatement = tuple[str, Sequence[object]]
 
 
 class NoAnswerError(psycopg.OperationalError):

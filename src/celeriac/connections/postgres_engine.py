@@ -25,7 +25,7 @@ _initialized_dialects: dict[PostgresUrl, Dialect] = {}
 #: The execution option in which an engine keeps the function behind `borrow_session`.
 _LENDER_OPTION = "celeriac_lender"
 
-SessionAndSchema = tuple[AutocommitConnection, str | None]
+type SessionAndSchema = tuple[AutocommitConnection, str | None]
 
 
 class _BorrowedConnection:

@@ -4,7 +4,7 @@ import math
 import socket
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from redis import Connection, exceptions
 from redis.connection import AbstractConnection
@@ -13,8 +13,6 @@ from celeriac.connections.redis_sharing import sharing_pool_class
 from celeriac.internals.redis_connection import socket_of_connection
 from celeriac.system import silence
 from celeriac.system.deadlines import size_allowance_s, transfer_time_s
-
-T = TypeVar("T")
 
 #: The kernel probes a connection after 10 idle seconds, which also keeps it in a NAT's table. It gives up after 25.
 #: macOS calls the first option TCP_KEEPALIVE.
@@ -120,7 +118,7 @@ class DeadlineMixin:
                 self.read_response()
             raise
 
-    def call_within_deadline(self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    def call_within_deadline[T](self, call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call a function that waits on this connection's socket."""
         usual_s, sock = self.socket_timeout, socket_of_connection(self)
         timeout_s = self._timeout_s(usual_s and usual_s + (size_allowance_s() or self._transfer_s))

@@ -19,7 +19,7 @@ from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 
 #: Receives a result's key and its payload, or None if the result must be read. It must not block the leader.
-Callback = Callable[[bytes, bytes | None], None]
+type Callback = Callable[[bytes, bytes | None], None]
 #: The shortest time between two attempts to connect.
 _RECONNECT_S = 1.0
 

@@ -4,12 +4,10 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from celeriac.errors import ConsoleError, ConsoleUnavailable
 from celeriac.system.deadlines import start_call
-
-T = TypeVar("T")
 
 #: Leaves time to render the error page within ten seconds.
 REQUEST_TIMEOUT_S = 8.5
@@ -23,7 +21,7 @@ class TimeLimitedHandlerRunner:
     def __init__(self) -> None:
         self._blocked: defaultdict[str, set[Future[Any]]] = defaultdict(set)
 
-    async def run_with_timeout(self, route: str, handler: Callable[[], T], *, is_action: bool) -> T:
+    async def run_with_timeout[T](self, route: str, handler: Callable[[], T], *, is_action: bool) -> T:
         """Return the handler's result.
 
         Raises:

@@ -64,7 +64,7 @@ __all__ = [
     "require_celeriac_workers",
 ]
 
-LoadApp = Callable[[], "Celery"]
+type LoadApp = Callable[[], "Celery"]
 #: The error code for a broker that cannot list its messages or consumers.
 NO_VIEW = "BROKER-012"
 

@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 lazy from celery import Celery
 
@@ -32,7 +32,6 @@ from celeriac.records.tally import AttemptTotals
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.units import format_count
 
-T = TypeVar("T")
 _MAX_TIMINGS, _MAX_SCANNED, _MAX_WAITING = 20_000, 5000, 20_000
 #: The load is averaged over at least this long, and over three times `max_wait`, which absorbs shorter bursts.
 _MIN_WINDOW_S, _WAITS_PER_WINDOW = 60.0, 3
@@ -132,7 +131,7 @@ class _PoolObserver:
                     note = f"{change.task} has become slower, and more slots may make that worse; see celeriac doctor."
                     self._caveats[note] = None
 
-    def _read(self, reading: Callable[[], Iterable[T]]) -> list[T]:
+    def _read[T](self, reading: Callable[[], Iterable[T]]) -> list[T]:
         try:
             return list(reading())
         except ReadingUnavailable as unavailable:

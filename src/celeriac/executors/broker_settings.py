@@ -1,6 +1,6 @@
 """The step that adapts the broker's settings to a worker's tasks, and warns of those that it cannot change."""
 
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps
 
@@ -15,6 +15,7 @@ class BrokerSettingsStep(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer.tasks:Tasks",)  # type: ignore[assignment]
     _has_warned = False
 
+    @override
     def start(self, parent: Any) -> None:
         """Tell the transport how long the worker may hold a message."""
         transport = parent.connection.transport

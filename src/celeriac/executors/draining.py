@@ -5,7 +5,7 @@ Celery stops remote control before that wait, so only SIGQUIT or SIGKILL could e
 
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps, signals
 from celery.utils.collections import AttributeDict
@@ -52,6 +52,7 @@ class DrainingControl(bootsteps.StartStopStep):
             on_stop=self._disconnect,
         )
 
+    @override
     def stop(self, worker: Any) -> None:
         """Start listening, because the worker is about to wait for the pool."""
         SLOT.set_draining(is_draining=True)

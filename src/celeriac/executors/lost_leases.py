@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, override, runtime_checkable
 from weakref import WeakSet
 
 from billiard.common import TERM_SIGNAL
@@ -96,6 +96,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
         self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
 
+    @override
     def start(self, worker: Any) -> None:
         """Start the loops. They run until the process exits, because a stopping worker still has running tasks."""
         app, pool = worker.app, worker.pool

@@ -8,7 +8,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any
+from typing import Any, override
 
 from billiard import einfo as stock_einfo
 from celery import signals
@@ -41,6 +41,7 @@ def select_trace_info_class() -> Any:
 
 
 class _FastRetryTraceInfo(trace.TraceInfo):
+    @override
     def handle_retry(self, task: Any, req: Any, store_errors: bool = True, **_: Any) -> Any:
         reason = self.retval
         info = _build_exception_info(reason, sys.exc_info()[2])

@@ -20,7 +20,7 @@ UNTESTED_CELERY_FIX = f"upgrade Celeriac, or install 'celery=={TESTED_CELERY_VER
 VARIABLE = "CELERIAC_SLOW_PATHS"
 
 #: Maps "module:Class.function" to the digests of its source, one for each version that the copy was checked against.
-Copied = Mapping[str, tuple[str, ...]]
+type Copied = Mapping[str, tuple[str, ...]]
 
 
 #: Whether each fast path is enabled, by name.

@@ -54,7 +54,7 @@ _TRACER = next(
 _HOOKS = ("before_start", "on_success", "after_return")
 
 #: Takes the task name, ID, headers, body, content type and encoding. Returns (failed, outcome, seconds).
-Trace = Callable[[str, str, dict[str, Any], Any, Any, Any], tuple[int, Any, float | None]]
+type Trace = Callable[[str, str, dict[str, Any], Any, Any, Any], tuple[int, Any, float | None]]
 
 
 def build_fast_tracer(task: Any, app: Any, are_events_enabled: Callable[[], bool]) -> Trace:

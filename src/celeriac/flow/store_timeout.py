@@ -3,13 +3,10 @@
 import math
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from celeriac.connections.sqlite import LOCK_WAIT_S
 from celeriac.errors import CoordinationUnavailable
 from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout, deadline, size_allowance_s
-
-T = TypeVar("T")
 
 #: After a timeout, sends skip the store for this long.
 _SKIP_S = 2.0
@@ -42,7 +39,7 @@ class StoreTimeoutRunner:
         """Whether a recent timeout makes `run` fail without trying."""
         return time.monotonic() < self._skip_until
 
-    def run(
+    def run[T](
         self,
         operation: Callable[[], T],
         left_s: float = math.inf,

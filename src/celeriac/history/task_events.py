@@ -7,7 +7,8 @@ of a second. They keep Celery's format and exchange, so Flower and `celery event
 import threading
 import time
 from collections.abc import Iterable, Sequence
-from typing import Any, cast
+from itertools import batched
+from typing import Any, cast, override
 
 import msgspec
 from celery import Celery, bootsteps, signals
@@ -76,11 +77,13 @@ class FlushEvents(bootsteps.StartStopStep):
 
     requires: Any = ("celery.worker.consumer.events:Events",)
 
+    @override
     def close(self, c: Any) -> None:
         """Report the tasks that are running at a shutdown. A worker that is killed later cannot report them."""
         if isinstance(c.event_dispatcher, TaskEventDispatcher):
             c.event_dispatcher.report_draining(list(state.active_requests))
 
+    @override
     def stop(self, c: Any) -> None:
         """Send the buffered events."""
         if c.event_dispatcher:
@@ -114,14 +117,15 @@ class TaskEventDispatcher(EventDispatcher):
             signals.task_received.connect(self._remember_received_request, dispatch_uid=id(self))
             signals.task_revoked.connect(self._add_task_details_to_revoked_event, dispatch_uid=id(self))
 
+    @override
     def send(
         self,
-        type: str,  # noqa: A002 - the names are Celery's
+        type: str,
         blind: bool = False,
         utcoffset: Any = celery_utcoffset,
         retry: Any = False,
         retry_policy: Any = None,
-        Event: Any = CeleryEvent,  # noqa: N803
+        Event: Any = CeleryEvent,
         **fields: Any,
     ) -> None:
         """Send an event, or buffer it briefly if it is a task event."""
@@ -140,8 +144,8 @@ class TaskEventDispatcher(EventDispatcher):
     def relay(self, events: Sequence[bytes]) -> None:
         """Send task events that a slot has completed and encoded as JSON objects, without decoding them."""
         if self._sends_task_events:
-            for start in range(0, len(events), BATCH_MAX):
-                self._buffered_events += events[start : start + BATCH_MAX]
+            for chunk in batched(events, BATCH_MAX):
+                self._buffered_events += chunk
                 self._flush_now_or_later(is_urgent=True)
 
     @property
@@ -157,6 +161,7 @@ class TaskEventDispatcher(EventDispatcher):
         elif not self._is_flush_scheduled:
             self._schedule_flush(GATHER_S)
 
+    @override
     def flush(self, errors: bool = True, groups: bool = True) -> None:
         """Send the buffered events. If that fails, keep them and schedule another attempt."""
         self._flushed_at = time.monotonic()
@@ -197,6 +202,7 @@ class TaskEventDispatcher(EventDispatcher):
                 )
         self.flush()
 
+    @override
     def extend_buffer(self, other: Any) -> None:
         """Take over the unsent events of a dispatcher that has lost its connection."""
         super().extend_buffer(other)

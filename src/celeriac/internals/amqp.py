@@ -7,7 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, override
 
 from amqp import spec  # type: ignore[import-untyped]
 from amqp.exceptions import ChannelError, error_for_code  # type: ignore[import-untyped]
@@ -387,6 +387,7 @@ class ReconnectableTransport(pyamqp.Transport):
                     sock.close()
         super()._collect(connection)
 
+    @override
     def _collect(self, connection: Any) -> None:
         self.drop_connection(connection)
 

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, override
 
 from celery import Celery, states
 from celery.backends import base as stock
@@ -24,16 +24,14 @@ def compress_result(payload: Any, method: str) -> bytes:
     return b"".join((_COMPRESSED, content_type.encode(), b"\0", body))
 
 
-_Backend: Any = stock.Backend
-
-
-class Backend(_Backend):
+class Backend(stock.Backend):
     """Celery's result backend, with all retryable operations routed through the overridable `call_with_retries`."""
 
     def call_with_retries(self, call: Callable[..., Any], *args: Any, **policy: Any) -> Any:
         """Call a store operation, retrying it after recoverable errors."""
         return super()._ensure_retryable(call, *args, **policy)
 
+    @override
     def _ensure_retryable(self, func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         return self.call_with_retries(func, *args, **kwargs)
 
@@ -41,6 +39,7 @@ class Backend(_Backend):
         """Wait between two attempts of `call_with_retries`."""
         time.sleep(delay_s)
 
+    @override
     def _sleep(self, amount: float) -> None:
         self.sleep_before_retry(amount)
 
@@ -63,7 +62,7 @@ class Backend(_Backend):
     @cached_property
     def _has_plain_records(self) -> bool:
         """Whether records have the known format, which the application has not changed."""
-        overridable = ((self._get_result_meta, _Backend._get_result_meta), (self.app.now, Celery.now))
+        overridable = ((self._get_result_meta, stock.Backend._get_result_meta), (self.app.now, Celery.now))
         return is_fast_path_enabled("tracer", tracer.COPIED) and all(
             getattr(method, "__func__", None) is original for method, original in overridable
         )

@@ -35,7 +35,7 @@ KNOWN_SETTINGS: frozenset[str] = frozenset(SETTING_KEYS) | {
 #: The uppercase setting names from before Celery 4, which it still reads.
 OLD_SETTINGS: frozenset[str] = frozenset(_OLD_SETTING_KEYS)
 
-_MARKER = object()
+_MARKER = sentinel("_MARKER")
 _View: Any = ConfigurationView  # Its annotations are wrong.
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any
+from typing import Any, override
 
 from kombu import messaging
 from kombu.connection import Connection
@@ -42,6 +42,7 @@ class Producer(messaging.Producer):
         """Return the encoded body, its content type and its encoding. Any compression is recorded in `headers`."""
         return super()._prepare(body, serializer, content_type, content_encoding, compression, headers)
 
+    @override
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         return self.encode(*args, **kwargs)
 
@@ -62,11 +63,13 @@ class PublishRelay(messaging.Producer):
         vars(self).update(vars(producer))
         self._send = send
 
+    @override
     def _prepare(self, *values: Any, **_: Any) -> tuple[Any, Any, Any]:
         body, serializer, content_type, content_encoding, compression, _headers = values
         self._encoding = {"serializer": serializer, "compression": compression}
         return body, content_type, content_encoding
 
+    @override
     def _publish(self, *values: Any, **_: Any) -> None:
         options = dict(zip(_PUBLISH_PARAMETERS, values, strict=False))
         properties = options.pop("properties")
@@ -85,11 +88,13 @@ _PUBLISH_PARAMETERS = (
 class FixedSizeProducerPool(ProducerPool):
     """A producer pool that never grows after it is filled, and whose producers keep their channels."""
 
+    @override
     def _add_when_empty(self) -> None:
         # kombu adds a producer if fewer than `limit` are in use, but does not count those that are still
         # connecting.
         raise self.LimitExceeded(self.limit)
 
+    @override
     def release(self, resource: Any) -> None:
         # Skip `ProducerPool.release`, which would detach the producer's channel.
         Resource.release(self, resource)
@@ -112,5 +117,6 @@ class ConnectionWithOpenHook(Connection):
         """Make one attempt to connect, and return the transport's connection."""
         return super()._establish_connection()
 
+    @override
     def _establish_connection(self) -> Any:
         return self.open_connection()

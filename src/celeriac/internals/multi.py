@@ -1,6 +1,6 @@
 """The private part of the parser of `celery multi`."""
 
-from typing import Any
+from typing import Any, override
 
 from celery.apps.multi import MultiParser, build_nodename
 
@@ -11,6 +11,7 @@ class NodeOptionsParser(MultiParser):
     Celery's `Node` creates the directories for pid and log files, and cannot be replaced before 5.7.
     """
 
+    @override
     def _node_from_options(
         self, p: Any, name: str, prefix: str, suffix: str, cmd: str, append: str, options: dict[str, Any]
     ) -> Any:

@@ -1,6 +1,6 @@
 """Wrappers for the private API of Celery's prefork pool. To save memory, only prefork workers import this."""
 
-from typing import Any
+from typing import Any, override
 
 from celery.concurrency.asynpool import AsynPool, _get_job_writer
 
@@ -8,6 +8,7 @@ from celery.concurrency.asynpool import AsynPool, _get_job_writer
 class JobTrackingPool(AsynPool):
     """An `AsynPool` that keeps tracking the jobs that it has just sent to child processes."""
 
+    @override
     def flush(self) -> None:
         """Discard the jobs that have not been sent to a child, on shutdown or after a lost connection.
 
@@ -24,6 +25,7 @@ class JobTrackingPool(AsynPool):
                 self._cache[job._job] = job
                 self._busy_workers.add(job._write_to.inqW_fd)
 
+    @override
     def join(self) -> None:
         """Send the rest of any job that did not fit into its child's pipe, and wait for the children to exit.
 

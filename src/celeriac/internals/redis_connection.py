@@ -15,7 +15,7 @@ from redis.exceptions import (
     TryAgainError,
 )
 
-Address = tuple[str, int]
+type Address = tuple[str, int]
 
 
 def cluster_redirection_code(error: BaseException | None) -> str | None:

@@ -1,7 +1,7 @@
 """The private parts of Celery's Redis backend and of its tracking of pending results."""
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, override
 
 from celery.backends import asynchronous
 from celery.backends import redis as stock
@@ -73,6 +73,7 @@ class RedisBackend(stock.RedisBackend):
         others = {name: value for name, value in defaults.items() if name not in tls}
         return {**tls, **super()._params_from_url(url, others)}
 
+    @override
     def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         return self.connection_parameters_for(url, defaults)
 
@@ -80,6 +81,7 @@ class RedisBackend(stock.RedisBackend):
         """Create the Redis client."""
         return super()._create_client(**parameters)
 
+    @override
     def _create_client(self, **params: Any) -> Any:
         return self.connect(params)
 
@@ -87,6 +89,7 @@ class RedisBackend(stock.RedisBackend):
         """Store and publish the value that was passed to `set`."""
         raise NotImplementedError
 
+    @override
     def _set(self, key: Any, value: Any, expires: float | None = None) -> None:
         self.store_value(key, value, self.expires if expires is None else expires)
 
@@ -94,6 +97,7 @@ class RedisBackend(stock.RedisBackend):
         """Wait for a result or a group, yielding after each poll."""
         raise NotImplementedError
 
+    @override
     def _wait_for_pending(
         self, result: Any, timeout: Any = None, on_interval: Any = None, on_message: Any = None, **kwargs: Any
     ) -> Any:
@@ -108,5 +112,6 @@ class SentinelBackend(stock.SentinelBackend):
         return options
 
     @cached_property
+    @override
     def _transport_options(self) -> dict[str, Any]:
         return self.connection_options(super()._transport_options)

@@ -1,7 +1,7 @@
 """kombu's Redis channels, with public names for the private members that Celeriac uses or overrides."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, override
 
 from kombu.transport import redis as stock
 from kombu.transport.base import to_rabbitmq_queue_arguments
@@ -20,9 +20,11 @@ class Channel(stock.Channel):
             self._expires: dict[str, int] = {}
             super().__init__(*args, **kwargs)
 
+        @override
         def prepare_queue_arguments(self, arguments: Any, **kwargs: Any) -> Any:
             return to_rabbitmq_queue_arguments(arguments, **kwargs)
 
+        @override
         def _new_queue(self, queue: str, auto_delete: bool = False, **kwargs: Any) -> None:
             super()._new_queue(queue, auto_delete=auto_delete, **kwargs)
             self._expires.pop(queue, None)
@@ -32,10 +34,12 @@ class Channel(stock.Channel):
     if not _EXPIRES_BINDINGS:
         keyprefix_binding_permanent = "_kombu.binding_permanent.%s"
 
+        @override
         def maybe_refresh_binding_expiry(self) -> None:
             """Do nothing, because bindings do not expire in this version of kombu."""
 
     @property
+    @override
     def active_queues(self) -> list[str]:
         """The consumed queues other than broadcasts, in order. Older versions of kombu return a set."""
         return [
@@ -46,6 +50,7 @@ class Channel(stock.Channel):
         """Return connection arguments that override those from the URL and kombu."""
         return {}
 
+    @override
     def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
         return {**super()._connparams(asynchronous), **self.connection_options()}
 
@@ -57,6 +62,7 @@ class Channel(stock.Channel):
         """Return the database number for a URL's path."""
         return int(super()._prepare_virtual_host(virtual_host))
 
+    @override
     def _prepare_virtual_host(self, vhost: Any) -> int:
         return self.parse_database_number(vhost)
 
@@ -64,6 +70,7 @@ class Channel(stock.Channel):
         """Adjust a new connection pool, and return it."""
         return pool
 
+    @override
     def _get_pool(self, asynchronous: bool = False) -> Any:
         return self.configure_pool(super()._get_pool(asynchronous))
 
@@ -82,9 +89,11 @@ class Channel(stock.Channel):
         """Store a binding on the server."""
         super()._queue_bind(exchange, routing_key, pattern, queue)
 
+    @override
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         self.bind(exchange, routing_key, pattern, queue)
 
+    @override
     def after_reply_message_received(self, queue: str) -> None:
         """Delete a command's reply queue, and what kombu would keep about it for the life of the connection."""
         super().after_reply_message_received(queue)
@@ -113,6 +122,7 @@ class Channel(stock.Channel):
         """Stop receiving the broadcasts of a queue."""
         super()._unsubscribe_from(queue)
 
+    @override
     def _unsubscribe_from(self, queue: str) -> None:
         self.unsubscribe(queue)
 
@@ -132,6 +142,7 @@ class SentinelChannel(stock.SentinelChannel):
         """Return the connection arguments for the Sentinels, given the app's `sentinel_kwargs`."""
         return options
 
+    @override
     def _sentinel_managed_pool(self, asynchronous: bool = False) -> Any:
         self.sentinel_kwargs = self.sentinel_options(getattr(self, "sentinel_kwargs", None))
         return super()._sentinel_managed_pool(asynchronous)

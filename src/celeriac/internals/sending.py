@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from functools import update_wrapper
-from typing import Any
+from typing import Any, override
 
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
@@ -45,6 +45,7 @@ def use_plan_router(amqp: Any) -> None:
 class AMQP(stock_amqp.AMQP):
     """Celery's `AMQP` class, with public access to its private members."""
 
+    @override
     def flush_routes(self) -> None:
         """Read `task_routes` again. The plan's router comes after them."""
         super().flush_routes()
@@ -109,6 +110,7 @@ class Router(stock.Router):
         )
         self._cached_routes: dict[str, tuple[Any, dict[str, Any]]] = {}
 
+    @override
     def route(
         self, options: dict[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
     ) -> dict[str, Any]:
@@ -132,6 +134,7 @@ class Router(stock.Router):
                 route[option] = value
         return route
 
+    @override
     def expand_destination(self, route: Any) -> Any:
         """Replace the name of a route's queue with the queue, or say how to declare it."""
         name = route.get("queue") if isinstance(route, Mapping) else route

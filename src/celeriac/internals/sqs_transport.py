@@ -1,6 +1,6 @@
 """kombu's SQS channel, with public names for its private hooks."""
 
-from typing import Any
+from typing import Any, override
 
 from kombu.transport import SQS as stock  # noqa: N811 - a module
 from kombu.transport import virtual
@@ -18,6 +18,7 @@ class Channel(VirtualChannel, stock.Channel):
         """Return the attributes with which to create a queue."""
         return attributes
 
+    @override
     def _create_queue(self, queue_name: str, attributes: dict[str, str]) -> Any:
         return super()._create_queue(queue_name, self.queue_attributes(queue_name, attributes))
 
@@ -25,6 +26,7 @@ class Channel(VirtualChannel, stock.Channel):
         """Requeue a message that is still unacknowledged when the channel closes."""
         super()._restore(message)
 
+    @override
     def _restore(self, message: Any, *args: Any, **kwargs: Any) -> None:
         self.requeue_message(message)
 

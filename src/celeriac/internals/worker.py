@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable, Iterable
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 from billiard import common
 from billiard.einfo import ExceptionInfo
@@ -21,16 +21,25 @@ class Request(CeleryRequest):
     if TYPE_CHECKING:  # Celery does not annotate the methods that the subclass extends.
 
         def __init__(self, message: Message, *args: object, **kwargs: object) -> None: ...
+        @override
         def execute(self, loglevel: int | None = None, logfile: str | None = None) -> object: ...
+        @override
         def on_accepted(self, pid: int, time_accepted: float) -> None: ...
-        def send_event(self, type: str, **fields: object) -> None: ...  # noqa: A002 - Celery's name
+        @override
+        def send_event(self, type: str, **fields: object) -> None: ...
+        @override
         def maybe_expire(self) -> bool | None: ...
+        @override
         def info(self, safe: bool = False) -> dict[str, Any]: ...
+        @override
         def on_failure(
             self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False
         ) -> None: ...
+        @override
         def on_timeout(self, soft: bool, timeout: float) -> None: ...
+        @override
         def acknowledge(self) -> None: ...
+        @override
         def reject(self, requeue: bool = False) -> None: ...
 
     @property
@@ -39,6 +48,7 @@ class Request(CeleryRequest):
         return self._context
 
     @cached_property
+    @override
     def _context(self) -> Any:
         return self.adapt_context(super()._context)
 
@@ -72,6 +82,7 @@ class Request(CeleryRequest):
         """Handle an error while a revocation is being stored, after which Celery would not settle the message."""
         raise error
 
+    @override
     def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
         self.on_revoked(is_expired=expired)
         try:

@@ -33,7 +33,7 @@ from celeriac.internals.celery import unproxy
 from celeriac.internals.python import signature_of
 
 #: The call does not have the argument, and the task has no default for it.
-OMITTED = object()
+OMITTED = sentinel("OMITTED")
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 #: Closures can refer to each other.

@@ -9,7 +9,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 import msgspec
 from celery import Celery, bootsteps, signals
@@ -223,6 +223,7 @@ class HeartbeatStep(bootsteps.StartStopStep):
         if isinstance(consumer.pool, SoloPool):
             consumer.app.celeriac_heart.extend_deadline_during_solo_tasks(consumer)
 
+    @override
     def start(self, consumer: Any) -> None:
         """Start the heartbeat timer."""
         heartbeat: WorkerHeartbeat = consumer.app.celeriac_heart
@@ -243,10 +244,12 @@ class HeartbeatStep(bootsteps.StartStopStep):
         # Run it in the event loop. The timer may be a separate thread that continues while the loop is blocked.
         self._timer = consumer.timer.call_repeatedly(BEAT_EVERY_S, consumer.call_soon, (on_heartbeat_timer,))
 
+    @override
     def close(self, consumer: Any) -> None:
         """Note a shutdown. One that was requested by remote control sends no signal."""
         self._is_closing = True
 
+    @override
     def stop(self, consumer: Any) -> None:
         """Record that the worker is reconnecting or shutting down."""
         if self._timer is not None:

@@ -4,7 +4,7 @@ import codecs
 import io
 import logging
 import sys
-from typing import Any
+from typing import Any, override
 
 from celery import Celery
 from celery.app import log
@@ -26,6 +26,7 @@ class LoggedStream(LoggingProxy, io.TextIOBase):  # type: ignore[misc]
         self.name, self._descriptor = name, descriptor
         self.buffer = _LoggedBuffer(self)
 
+    @override
     def write(self, data: Any) -> int:
         """Log text, and return its length. Celery does not count the newline, so a caller could write it again."""
         super().write(data)
@@ -37,6 +38,7 @@ class LoggedStream(LoggingProxy, io.TextIOBase):  # type: ignore[misc]
     def fileno(self) -> int:
         return self._descriptor
 
+    @override
     def close(self) -> None:
         """Stay open, as after `with sys.stdout`. Celery would silently drop the output of every later task."""
 
@@ -73,6 +75,7 @@ class _LoggedBuffer(io.BufferedIOBase):
 class Logging(log.Logging):
     """Celery's logging set-up, which installs `LoggedStream` objects."""
 
+    @override
     def redirect_stdouts_to_logger(
         self, logger: logging.Logger, loglevel: Any = None, stdout: bool = True, stderr: bool = True
     ) -> LoggedStream:

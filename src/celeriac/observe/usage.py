@@ -53,7 +53,7 @@ class ResourceUsage(TypedDict):
     retained_bytes: NotRequired[int]
 
 
-_Measured = tuple[float, float, int, int]
+type _Measured = tuple[float, float, int, int]
 
 
 class _ProcessCounters(NamedTuple):

@@ -8,7 +8,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Hashable, Iterable
-from itertools import pairwise
+from itertools import batched, pairwise
 from typing import Any
 
 import msgspec
@@ -137,7 +137,7 @@ def _start_of_steady_growth(level: deque[tuple[int, float]]) -> tuple[int, float
     if width < 3:
         return None
     points = list(level)[-width * _PARTS :]
-    lows = [min(points[start : start + width]) for start in range(0, len(points), width)]
+    lows = [min(chunk) for chunk in batched(points, width)]
     total = lows[-1][0] - lows[0][0]
     is_steady = all(later[0] - earlier[0] >= total / (3 * _PARTS) for earlier, later in pairwise(lows))
     return lows[0] if is_steady and total >= max(MIN_GROWTH_BYTES, lows[0][0] / 4) else None

@@ -13,7 +13,7 @@ from contextlib import ExitStack, closing
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 from uuid import uuid4
 
 import msgspec
@@ -36,8 +36,6 @@ from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import start_call, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
-
-T = TypeVar("T")
 
 #: The suffix of a note's name.
 NOTE = ".note"
@@ -180,7 +178,7 @@ class PayloadStore:
         signed = note if note.deployment else replace(note, deployment=self.deployment(note))
         self.objects.put(name + NOTE, msgspec.json.encode(signed))
 
-    def _call(self, request: Callable[[], T], *, waits: bool) -> T:
+    def _call[T](self, request: Callable[[], T], *, waits: bool) -> T:
         """Repeat a request until the sending deadline. If it `waits`, repeat it until the worker stops instead.
 
         Raises:

@@ -137,7 +137,7 @@ class PendingCount(msgspec.Struct, frozen=True, kw_only=True):
 #: A message as a store holds it: serialized, and possibly compressed, encrypted and signed.
 StoredMessage = TaskMessage
 #: Records tasks as revoked and returns their ids. It skips messages that this process cannot decode.
-Revoke = Callable[[Sequence[StoredMessage]], Collection[str]]
+type Revoke = Callable[[Sequence[StoredMessage]], Collection[str]]
 
 
 class UnsupportedOperation(BrokerError):

@@ -24,7 +24,7 @@ MAX_BATCH_BYTES = 4 * 1024 * 1024
 _MAX_BATCH_QUEUES_AND_LIMITS = 230
 #: The approximate size of a message without its body.
 _ENVELOPE_BYTES = 1024
-OnPublished = Callable[[], None]
+type OnPublished = Callable[[], None]
 
 
 def split_into_batches(messages: Iterable[TaskMessage]) -> list[list[TaskMessage]]:

@@ -5,7 +5,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from kombu.connection import ConnectionPool
 from kombu.exceptions import LimitExceeded
@@ -42,15 +42,18 @@ class ProducerPool(FixedSizeProducerPool):
         self._is_inherited = False
         reset_after_fork(self, ProducerPool._refill_after_fork)
 
+    @override
     def create_producer(self) -> Publisher:
         # Do not acquire from the connection pool, because the producer would never release the connection.
         producer = self._create(self.connections.new())
         producer.pool = self
         return producer
 
+    @override
     def prepare(self, p: Publisher | Callable[[], Publisher]) -> Publisher:
         return p() if callable(p) else p
 
+    @override
     def acquire(self, block: bool = False, timeout: float | None = None) -> Publisher:
         producer = self.acquire_batch_or_direct_producer(block, timeout)
         if not producer.is_collecting_batch_in_this_thread and is_called_while_sending_group():
@@ -115,9 +118,11 @@ class ProducerPool(FixedSizeProducerPool):
             resource.begun_send = None
             super().release(resource)
 
+    @override
     def close_resource(self, resource: Any) -> None:
         resource.connection.release()
 
+    @override
     def collect_resource(self, resource: Any) -> None:
         if isinstance(resource, Publisher):
             resource.connection.collect(socket_timeout=0.1)

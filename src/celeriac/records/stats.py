@@ -6,6 +6,7 @@ creates them on its first write, and readers treat a missing table as empty.
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import batched
 from typing import Any, NamedTuple
 
 import msgspec
@@ -191,8 +192,8 @@ class StatsStore(RecordsDatabase):
                 set_={"depth": insert.excluded.depth},
                 where=is_higher,
             )
-            for start in range(0, len(rows), _DEPTHS_PER_STATEMENT):
-                connection.execute(upsert.values(rows[start : start + _DEPTHS_PER_STATEMENT]))
+            for chunk in batched(rows, _DEPTHS_PER_STATEMENT):
+                connection.execute(upsert.values(chunk))
             for table in (task_stats, queue_depths):
                 for period in STORED_PERIODS:
                     is_expired = (table.c.interval_s == period.interval_s) & (

@@ -72,7 +72,7 @@ class ClaimedOccurrenceAction(Enum):
 
 #: An entry to write, the next step for a claimed occurrence, or the time at which the schedule is next due.
 Step = ScheduleState | ClaimedOccurrenceAction | float
-NextDueTimes = list[tuple[DeclaredSchedule, float]]
+type NextDueTimes = list[tuple[DeclaredSchedule, float]]
 
 
 class ScheduleDispatcher:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from hashlib import sha256
-from typing import Any
+from typing import Any, override
 
 from celery import Celery
 from celery.beat import ScheduleEntry, Scheduler
@@ -47,11 +47,13 @@ class InMemoryBeatScheduler(Scheduler):
 
     is_touched = False
 
+    @override
     def setup_schedule(self) -> None:
         # Celery does this in the opposite order, which would remove its result cleanup entry.
         self.merge_inplace(self.app.conf.beat_schedule)
         self.install_default_entries(self.data)
 
+    @override
     def get_schedule(self) -> dict[str, ScheduleEntry]:
         self.is_touched = True
         return self.data

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from hashlib import sha256
-from itertools import islice
+from itertools import batched, islice
 from typing import Annotated
 from uuid import uuid4
 from zlib import crc32
@@ -104,8 +104,8 @@ class StoredSchedules:
     def read(self, names: Sequence[str]) -> Iterator[LedgerEntry]:
         """Yield the entries of those schedules that exist. A damaged one has a definition that cannot be read."""
         names = list(filter(is_valid_name, names))
-        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
-            for page in self.ledger.read_many(names[start : start + DISPATCH_BATCH_SIZE]).values():
+        for chunk in batched(names, DISPATCH_BATCH_SIZE):
+            for page in self.ledger.read_many(chunk).values():
                 if isinstance(page, LedgerEntry) and page.entry.definition is not None:
                     yield page
 
@@ -154,8 +154,7 @@ class StoredSchedules:
         """
         self._move_deletions(target)
         names, moved = self.names(), list[str]()
-        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
-            batch = names[start : start + DISPATCH_BATCH_SIZE]
+        for batch in batched(names, DISPATCH_BATCH_SIZE):
             for attempt in Backoff(0.05, 0.5).attempts(_MAX_WRITE_ATTEMPTS):
                 if not (pages := list(self.read(batch))):
                     break
@@ -179,15 +178,14 @@ class StoredSchedules:
         keys = self._store.document_keys(self._deletion_prefix)
         if not keys:
             return
-        for start in range(0, len(keys), DISPATCH_BATCH_SIZE):
-            batch = keys[start : start + DISPATCH_BATCH_SIZE]
+        for batch in batched(keys, DISPATCH_BATCH_SIZE):
             known = target._read_deletions(batch)
             for key, at in self._read_deletions(batch).items():
                 if at > known.get(key, 0.0):
                     target._write_deletion(key, at)
         names = target.names()
-        for start in range(0, len(names), DISPATCH_BATCH_SIZE):
-            target._apply_deletions(names[start : start + DISPATCH_BATCH_SIZE])
+        for chunk in batched(names, DISPATCH_BATCH_SIZE):
+            target._apply_deletions(chunk)
 
     def _apply_deletions(self, names: Sequence[str]) -> None:
         for _ in range(_MAX_WRITE_ATTEMPTS):

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, tzinfo
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import batched
 from typing import Any
 
 from kombu.utils.json import loads
@@ -43,9 +44,9 @@ _COLUMNS = (
     *(f"{schedule_type}_id" for schedule_type in _SCHEDULE_TYPES),
 )  # fmt: skip
 #: The occurrences of each schedule row, or the error that it caused, by type and id.
-_TimesByScheduleRow = dict[tuple[str, Any], ScheduleTimes | Exception]
+type _TimesByScheduleRow = dict[tuple[str, Any], ScheduleTimes | Exception]
 #: Replaces the time of the last change until all rows have been read.
-_UNREAD = object()
+_UNREAD = sentinel("_UNREAD")
 _DISABLED = {"enabled": False, "last_run_at": None}
 #: The descriptions that mark a row which beat has created. They are stored data, and must not be reworded.
 _COPY = (
@@ -181,10 +182,7 @@ class MaintainedBeatTables(DjangoBeatTables):
 
     def record_last_run(self, names: Sequence[str], at: float) -> None:
         """Record that the tasks of these rows were sent, and disable the one-off rows."""
-        self._unrecorded += [
-            (list(names[start : start + _ROWS_PER_QUERY]), at)
-            for start in range(0, len(names), _ROWS_PER_QUERY)
-        ]
+        self._unrecorded += [(list(chunk), at) for chunk in batched(names, _ROWS_PER_QUERY)]
         self._try_to_write()
 
     def _try_to_write(self) -> None:

@@ -6,7 +6,7 @@ Sentry's cron monitors and Datadog's beat spans hook into that method, which Cel
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any
+from typing import Any, override
 
 from celery import Celery, beat
 from celery.schedules import BaseSchedule, schedule
@@ -56,6 +56,7 @@ class _EntrySender(beat.Scheduler):
         self._send = send
         self.error: Exception | None = None
 
+    @override
     def apply_async(self, entry: Any, producer: Any = None, advance: bool = True, **_: Any) -> None:
         try:
             self._send(entry.options)

@@ -43,7 +43,7 @@ _PATIENCE_S, _RETRY_S = 60.0, 0.25
 _MAX_OFFSET = 2**53
 #: A reader that falls further behind its notifications reads from the store instead.
 _MAX_PUSHED = 32
-_Entries = list[tuple[int, Entry]]
+type _Entries = list[tuple[int, Entry]]
 
 
 class StreamEvent(NamedTuple):

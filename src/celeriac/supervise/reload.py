@@ -6,7 +6,7 @@ from typing import Literal
 
 from watchfiles import Change, PythonFilter, awatch
 
-Edited = Literal["code", "plan"]
+type Edited = Literal["code", "plan"]
 
 
 class CodeAndPlanFileFilter(PythonFilter):

@@ -7,7 +7,6 @@ the same id. It stops before the next worker if the request has been deleted.
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
@@ -20,8 +19,6 @@ from celeriac.system.locks import hold_file_lock
 POLL_S = 0.2
 _LOCK, _REQUEST, _STATUS = "restart.lock", "restart-request.json", "restart-status.json"
 _ACCEPT_TIMEOUT_S = 30.0
-
-T = TypeVar("T")
 
 
 class RestartRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,7 +118,7 @@ class RestartRequestAndStatusFiles:
         """Delete the status that an earlier supervisor left behind."""
         (self.folder / _STATUS).unlink(missing_ok=True)
 
-    def _read_json_file(self, name: str, kind: type[T]) -> T | None:
+    def _read_json_file[T](self, name: str, kind: type[T]) -> T | None:
         try:
             return msgspec.json.decode((self.folder / name).read_bytes(), type=kind)
         except OSError, msgspec.DecodeError:

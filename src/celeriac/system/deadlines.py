@@ -9,11 +9,10 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celeriac.system.forks import ProcessLocal, delay_forks
 
-T = TypeVar("T")
 _Call = tuple[Callable[[], Any], Future[Any]]
 
 _IDLE_EXIT_S = 60.0
@@ -120,7 +119,7 @@ class _DaemonThreadPool:
         self._idle: list[queue.Queue[_Call]] = []
         self._lock = threading.Lock()
 
-    def submit(self, function: Callable[[], T], own_thread: bool) -> Future[T]:
+    def submit[T](self, function: Callable[[], T], own_thread: bool) -> Future[T]:
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()
         with self._lock:

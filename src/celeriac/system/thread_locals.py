@@ -10,7 +10,7 @@ from typing import Any
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.heap import unfrozen, unfrozen_instances
 
-_MISSING = object()
+_MISSING = sentinel("_MISSING")
 
 
 class PrivateLocal(threading.local):

@@ -34,7 +34,7 @@ from celeriac.security.hiding import hide_error, is_encrypted_request
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
 #: Calls the errbacks of a request, as Celery does. It takes the request, the exception and the traceback.
-CallErrbacks = Callable[[Any, BaseException, Any], None]
+type CallErrbacks = Callable[[Any, BaseException, Any], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
 _EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 #: How long an errback waits for each one that precedes it.

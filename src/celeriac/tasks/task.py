@@ -1,6 +1,6 @@
 """The base class of tasks."""
 
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar, cast, override
 
 import celery
 
@@ -47,6 +47,7 @@ class Task(celery.Task):
         wrap_task_run(cast("BoundTask", self))
 
     @classmethod
+    @override
     def on_bound(cls, app: Any) -> None:
         """Apply the policy when Celery binds the task to its app."""
         super().on_bound(app)  # type: ignore[no-untyped-call]
@@ -54,6 +55,7 @@ class Task(celery.Task):
             with reporting_wrong_types(cls.name, cls.policy):
                 copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
 
+    @override
     def retry(
         self,
         args: Any = None,
@@ -78,6 +80,7 @@ class Task(celery.Task):
         stock: Any = super(Task, cast("Task", with_forgiven_retries(task)))
         return stock.retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
 
+    @override
     def update_state(
         self, task_id: str | None = None, state: Any = None, meta: Any = None, **options: Any
     ) -> None:
@@ -87,6 +90,7 @@ class Task(celery.Task):
             meta = readable_value(self.backend, state, meta)
         super().update_state(task_id, state, meta, **options)  # type: ignore[no-untyped-call]
 
+    @override
     def apply_async(
         self,
         args: Any = None,

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Sequence
 from queue import Empty
-from typing import Any
+from typing import Any, override
 
 from kombu.transport import TRANSPORT_ALIASES, memory, virtual
 
@@ -25,6 +25,7 @@ class Channel(memory.Channel):
         due_times = [_due_at(payload) for queue in queues for payload in self._payloads_in(queue)]
         return max(min(due_times), time.time()) if due_times else None
 
+    @override
     def _get(self, queue: str, timeout: float | None = None) -> Any:
         payloads = self._payloads_in(queue)
         for position, payload in enumerate(payloads):
@@ -36,6 +37,7 @@ class Channel(memory.Channel):
     def _payloads_in(self, queue: str) -> Any:
         return self.queues[queue].queue if queue in self.queues else ()
 
+    @override
     def close(self) -> None:
         """Close the channel without emptying the queues."""
         virtual.Channel.close(self)

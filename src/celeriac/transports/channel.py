@@ -3,7 +3,7 @@
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, override
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
@@ -72,6 +72,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         """The order in which this channel consumes its queues."""
         return QueueOrder(self.connection.client.transport_options or {})
 
+    @override
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
     ) -> None:
@@ -82,6 +83,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         self._last_consumer_id = self._last_consumer_id or self.consumer_id
         self._delivery.request_fetch()
 
+    @override
     def basic_cancel(self, consumer_tag: str) -> None:
         queue = self.queue_of_consumer_tag(consumer_tag)
         super().basic_cancel(consumer_tag)
@@ -95,6 +97,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
         if self.lease is not None:
             self.lease.unregister_queue(queue)
 
+    @override
     def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
         self.connection.take_lease(self)
         self._last_consumer_id = self._last_consumer_id or self.consumer_id
@@ -275,6 +278,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def flush_results_before_acks(self) -> None:
         self.connection.before_acks.flush()
 
+    @override
     def close(self) -> None:
         """Cancel the consumers, write the acknowledgements and requeue the remaining messages."""
         if not self.closed:

@@ -2,7 +2,7 @@
 
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, override
 
 from kombu.connection import ConnectionPool, PooledConnection
 from kombu.utils.url import url_to_parts
@@ -51,12 +51,14 @@ class FailoverConnection(ConnectionWithOpenHook):
             failed.add(untried)
             self.switch(untried)
 
+    @override
     def channel(self) -> Any:
         """Open a channel. Connect first, because failing over replaces the transport that would own the channel."""
         if self.has_failover_urls:
             _ = self.connection
         return super().channel()
 
+    @override
     def maybe_switch_next(self) -> None:
         """Change to the next address, unless the transport replaces lost connections itself.
 
@@ -81,6 +83,7 @@ class FailoverConnection(ConnectionWithOpenHook):
         parts, default_port = url_to_parts(url), self.transport.default_port
         return (parts.hostname, parts.port or default_port) == (self.hostname, self.port or default_port)
 
+    @override
     def switch(self, conn_str: str) -> None:
         """Change to another address. kombu would also change to its own transport for the URL's scheme."""
         scheme = _SCHEMES.get(self.transport_cls)
@@ -92,6 +95,7 @@ class FailoverConnection(ConnectionWithOpenHook):
         if location is not None:
             self.transport_cls = location.transport
 
+    @override
     def as_uri(self, include_password: bool = False, mask: str = "**", *args: Any, **kwargs: Any) -> str:
         """Return the URL with its public scheme, which appears in logs and by which Flower identifies the broker."""
         name, _, rest = super().as_uri(include_password, mask, *args, **kwargs).partition("://")
@@ -99,6 +103,7 @@ class FailoverConnection(ConnectionWithOpenHook):
             name = scheme.name
         return f"{'rediss' if name == 'redis' and self.ssl else name}://{rest}"
 
+    @override
     def info(self) -> dict[str, Any]:
         """Describe the connection for `celery inspect stats`, which removes only the `password` entry.
 
@@ -110,11 +115,13 @@ class FailoverConnection(ConnectionWithOpenHook):
         info["alternates"] = [redacted_url(url) for url in info["alternates"] or ()]
         return info
 
+    @override
     def __reduce__(self) -> Any:
         # kombu's own method would pickle the redacted values.
         return partial(type(self), **connection_parameters(self)), ()
 
-    def Pool(self, limit: int | None = None, **kwargs: Any) -> ConnectionPool:  # noqa: N802 - kombu's name
+    @override
+    def Pool(self, limit: int | None = None, **kwargs: Any) -> ConnectionPool:
         """Return a pool of connections with the same settings and failover behaviour."""
         return _FailoverConnectionPool(self, limit, **kwargs)
 
@@ -129,6 +136,7 @@ class Connection(FailoverConnection):
             hostname = location.url
         super().__init__(hostname, *args, **kwargs)
 
+    @override
     def ensure(
         self,
         obj: Any,
@@ -151,11 +159,13 @@ class Connection(FailoverConnection):
 class _PooledFailoverConnection(FailoverConnection, PooledConnection):
     """A connection that belongs to a pool."""
 
+    @override
     def clone(self, **kwargs: Any) -> Any:
         """Return a connection with the same settings, outside the pool. kombu's method raises TypeError."""
         return FailoverConnection(**connection_parameters(self) | kwargs)
 
 
 class _FailoverConnectionPool(ConnectionPool):
+    @override
     def new(self) -> _PooledFailoverConnection:
         return _PooledFailoverConnection(self, **connection_parameters(self.connection))

@@ -75,7 +75,7 @@ _measurements: dict[Hashable, _Measurement] = {}
 _UNMEASURED = _Measurement(None, 0.0, -math.inf)
 
 #: Returns this host's offset, or None if it is unknown.
-OffsetSource = Callable[[], ClockOffset | None]
+type OffsetSource = Callable[[], ClockOffset | None]
 
 
 def clock_offset(connection: Any, read: Callable[[], ServerTime] | None) -> ClockOffset | None:

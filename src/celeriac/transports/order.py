@@ -3,12 +3,10 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
-
-Item = TypeVar("Item")
 
 #: The values of each transport option. The first one is the default.
 _CHOICES = {
@@ -58,7 +56,7 @@ class QueueOrder:
             return capacity
         return max(capacity // len(queues), 1)
 
-    def sort_into_delivery_order(
+    def sort_into_delivery_order[Item](
         self, items: list[Item], queue_of: Callable[[Item], str], priority_of: Callable[[Item], int]
     ) -> list[Item]:
         """Sort a batch that was fetched queue by queue, so that it follows the round-robin and priority options."""

@@ -3,7 +3,8 @@
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Literal
+from itertools import batched
+from typing import Any, Literal, override
 
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
@@ -36,7 +37,7 @@ MAX_POSITION = 100_000
 _MAX_ROW_ID = 2**63 - 1
 
 #: Which of the messages that no consumer holds a search includes.
-Waiting = Literal["delayed", "ready", "all"]
+type Waiting = Literal["delayed", "ready", "all"]
 _IS_WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
 #: The columns of the rows that `search_sql` filters.
 SEARCHED_COLUMNS = "id, task_id, task, sent, queue, owner, due"
@@ -66,6 +67,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
 
     # Declaring.
 
+    @override
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         """Add a `Queue`'s `expires`, `message_ttl` and `max_length` to the arguments of its declaration."""
         return to_rabbitmq_queue_arguments(arguments, **options)
@@ -82,6 +84,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
 
     # Publishing.
 
+    @override
     def basic_publish(
         self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> None:
@@ -179,8 +182,8 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
     def delayed_messages(self, queues: Sequence[str], choice: wire.MessageFilter) -> Iterator[Any]:
         """Yield the matching delayed messages, in the form that `replace_delayed_message` takes."""
         for ids in self._iter_matching_ids(queues, choice, "delayed", SearchMeter()):
-            for start in range(0, len(ids), _FIRST_PAGE_ROWS):
-                yield from self._mark_revoked_and_hide(ids[start : start + _FIRST_PAGE_ROWS], None)
+            for chunk in batched(ids, _FIRST_PAGE_ROWS):
+                yield from self._mark_revoked_and_hide(chunk, None)
 
     def _to_unrevoked_messages(self, rows: Iterable[StoredMessageRow]) -> list[Any]:
         """Convert rows into kombu messages, each with its row in `celeriac_stored`. Skip malformed and revoked ones."""

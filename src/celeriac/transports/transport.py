@@ -6,7 +6,7 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from kombu.transport import base
 
@@ -33,7 +33,7 @@ class Readable(Protocol):
 
 
 #: What the event loop watches, each with the callback for when it is readable.
-Sources = dict[Readable, Callable[[], Any]]
+type Sources = dict[Readable, Callable[[], Any]]
 
 
 class EventLoopTransport(TransportExtensions, base.Transport):
@@ -65,12 +65,14 @@ class EventLoopTransport(TransportExtensions, base.Transport):
         """Return the seconds until the next poll."""
         return MAX_LOOP_SLEEP_S
 
+    @override
     def close_connection(self, connection: Any) -> None:
         self.unregister_from_event_loop(connection, self._loop)
         super().close_connection(connection)
 
     # Without an event loop.
 
+    @override
     def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         """Deliver the available messages, or wait for one.
 
@@ -95,11 +97,13 @@ class EventLoopTransport(TransportExtensions, base.Transport):
 
     # With kombu's event loop.
 
+    @override
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         self._update_watched_descriptors(loop)
         loop.on_tick.add(self._deliver_messages_on_loop_tick)
 
+    @override
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
         if loop is None:
             return

@@ -1,6 +1,6 @@
 """What a worker's main process does with a call that is stored by reference."""
 
-from typing import Any
+from typing import Any, override
 
 from celery.app.task import Context
 lazy from celery import Celery
@@ -26,10 +26,12 @@ class StoredCallContext(Context):
         self._received = received
 
     @cached_property
+    @override
     def args(self) -> Any:  # type: ignore[override]
         return self._body[0]
 
     @cached_property
+    @override
     def kwargs(self) -> Any:  # type: ignore[override]
         return self._body[1]
 

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from kombu.common import QoS
 
@@ -26,12 +26,14 @@ class SteadyQoS(QoS):
         self._planned_count = planned_count
         self._raised_at = 0.0
 
+    @override
     def increment_eventually(self, n: int = 1) -> Any:
         """Raise the count, and record when it first exceeds the planned one."""
         if self.value <= self._planned_count():
             self._raised_at = time.monotonic()
         return super().increment_eventually(n)  # type: ignore[no-untyped-call]
 
+    @override
     def update(self) -> Any:
         """Apply the count. The event loop calls this for as long as the count differs from the applied one."""
         if time.monotonic() - self._raised_at >= _RAISE_AFTER_S:

@@ -6,7 +6,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 lazy from celery import Celery
 
@@ -19,8 +19,6 @@ from celeriac.transports.driver import RunIdStore
 from celeriac.transports.registry import driver_of
 from celeriac.worker.crashes import source_queue_name
 from celeriac.worker.run_ids import RunKind, Runs
-
-T = TypeVar("T")
 
 #: The interval between attempts to store changes.
 _RETRY_EVERY_S = 2.0
@@ -191,7 +189,7 @@ class RunLog:
             return False
         return True
 
-    def _call(self, request: Callable[[RunIdStore], T]) -> T:
+    def _call[T](self, request: Callable[[RunIdStore], T]) -> T:
         state = self._state.get()
         started_at = time.monotonic()
         # After a timeout, further requests would stall the worker's event loop for as long again.

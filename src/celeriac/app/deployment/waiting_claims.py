@@ -6,7 +6,7 @@ Claims that hold a call move with the blocked tasks.
 """
 
 from collections.abc import Mapping
-from itertools import islice
+from itertools import batched
 
 from celery import Celery
 from msgspec.structs import replace
@@ -32,8 +32,8 @@ def copy_waiting_claims(source: FlowContext, app: Celery) -> None:
         return
     store = target.unique.claims
     claims = (item for item in iter_claims(source.store, source.names) if _can_copy(store, *item))
-    while chunk := dict(islice(claims, _CHUNK)):
-        _copy_claims(app, store, chunk)
+    for chunk in batched(claims, _CHUNK):
+        _copy_claims(app, store, dict(chunk))
 
 
 def _can_copy(target: UniquenessClaimStore, name: str, claim: UniquenessClaim) -> bool:

@@ -1,7 +1,7 @@
 """Workers forward the tasks that were left in a fallback broker while the preferred broker was unavailable."""
 
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps
 lazy from celery import Celery
@@ -36,12 +36,15 @@ class FallbackTaskForwardingBootstep(bootsteps.StartStopStep):
         self._pending = PendingTasks.of(worker.app)
         self._loop = BackgroundLoop("fallback", self._forward_fallback_tasks, _INTERVAL_S)
 
+    @override
     def start(self, worker: Any) -> None:
         self._loop.start()
 
+    @override
     def stop(self, worker: Any) -> None:
         self._loop.stop()
 
+    @override
     def terminate(self, worker: Any) -> None:
         self._loop.stop()
 

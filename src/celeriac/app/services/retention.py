@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from celery import Celery, bootsteps
 
@@ -66,11 +66,13 @@ class JanitorStep(bootsteps.StartStopStep):
 
     _chores: Iterable[Chore] = ()
 
+    @override
     def start(self, worker: Any) -> None:
         """Add the chores."""
         self._chores = chores_of(worker.app)
         get_janitor().add(*self._chores)
 
+    @override
     def stop(self, worker: Any) -> None:
         """Remove the chores."""
         get_janitor().remove(*self._chores)

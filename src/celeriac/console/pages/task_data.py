@@ -1,7 +1,6 @@
 """Reads everything that is stored about one task, for its page and for the actions on it."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from celery.utils.saferepr import saferepr
 
@@ -25,8 +24,6 @@ from celeriac.deadletters import DecodedCall
 from celeriac.pending.states import UNFINISHED
 from celeriac.records import Letter, LetterFilter
 from celeriac.runtime import effective_task_policy
-
-T = TypeVar("T")
 
 _MAX_LETTERS = 20
 _RESULT_MAX_CHARS = 16 * 1024
@@ -183,11 +180,11 @@ class StoredTaskData:
         is_replaced = stored and self.pending and (newest.args, newest.kwargs) != (stored.args, stored.kwargs)
         return None if is_replaced else self.call or None
 
-    def _read(self, part: str, key: str, read: Callable[[], T]) -> T | None:
+    def _read[T](self, part: str, key: str, read: Callable[[], T]) -> T | None:
         """Return the value of a cached read, or record its error."""
         return self._note_error(part, self._context.cached_read((part, key), read))
 
-    def _note_error(self, part: str, reading: ReadResult[T]) -> T | None:
+    def _note_error[T](self, part: str, reading: ReadResult[T]) -> T | None:
         if reading.error:
             self.errors[part] = reading.error
         return reading.value

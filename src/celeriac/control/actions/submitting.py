@@ -1,6 +1,7 @@
 """Sends a task on a user's behalf."""
 
 from collections.abc import Callable, Mapping, Sequence
+from itertools import batched
 from typing import Any, NamedTuple
 
 lazy from celery import Celery
@@ -81,8 +82,7 @@ def submit_many(
     name = calls[0].task
     task = app.tasks.get(name) or name
     with audited_action(plan, "enqueue", name) as entry:
-        for start in range(0, len(calls), BATCH_SIZE):
-            batch = calls[start : start + BATCH_SIZE]
+        for batch in batched(calls, BATCH_SIZE):
             results = send_many(
                 [(task, call.args, call.kwargs, _given_options(call)) for call in batch], app=app
             )

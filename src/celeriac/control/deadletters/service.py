@@ -4,6 +4,7 @@ import base64
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -465,8 +466,8 @@ class DeadLetterService:
             return outcome
 
     def _note_task_names(self, entry: AuditedAction, ids: Sequence[str]) -> None:
-        for start in range(0, len(ids), _PAGE_SIZE):
-            counts = self._records.grouped_counts(LetterFilter(ids=tuple(ids[start : start + _PAGE_SIZE])))
+        for chunk in batched(ids, _PAGE_SIZE):
+            counts = self._records.grouped_counts(LetterFilter(ids=chunk))
             entry.note("tasks", *(count.task for count in counts if count.task))
 
     def _open_replayer(self) -> closing[DeadLetterReplayer]:

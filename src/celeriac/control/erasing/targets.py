@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import batched
 
 _CHUNK = 500
 
@@ -64,5 +64,4 @@ class Targets:
 
 def in_chunks(ids: Collection[str]) -> list[tuple[str, ...]]:
     """Split ids into parts that fit into one request."""
-    remaining = iter(sorted(ids))
-    return list(iter(lambda: tuple(islice(remaining, _CHUNK)), ()))
+    return list(batched(sorted(ids), _CHUNK))

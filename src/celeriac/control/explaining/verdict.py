@@ -36,9 +36,9 @@ class Command(msgspec.Struct, frozen=True):
     id: str = ""
 
 
-NextStep = Command | str | None
+type NextStep = Command | str | None
 #: A verdict, the sentence that explains it, and a suggested next step.
-VerdictText = tuple[Verdict, str, NextStep]
+type VerdictText = tuple[Verdict, str, NextStep]
 
 _MAX_LISTED_HOLDERS = 3
 WAITS_FOR_DEPLOY = "is waiting for a deploy, because a worker that received it does not know the task"

@@ -6,6 +6,7 @@ They have a document of their own, because writing a ledger entry would start a 
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from itertools import batched
 from typing import NamedTuple
 
 import msgspec
@@ -40,8 +41,8 @@ class ManualRuns:
         """Return the runs of each schedule, oldest first."""
         keys = [self._key(name) for name in names]
         documents = []
-        for start in range(0, len(keys), _KEYS_PER_READ):
-            documents += self._store.load_documents(keys[start : start + _KEYS_PER_READ])
+        for chunk in batched(keys, _KEYS_PER_READ):
+            documents += self._store.load_documents(chunk)
         return [_decode(document.value if document else None) for document in documents]
 
     def add(self, name: str, run: ManualRun) -> None:

@@ -3,6 +3,7 @@
 # ruff: noqa: S608 - the statements are composed of constants
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from itertools import batched
 from typing import Any
 
 from celeriac.coordination.protocol import (
@@ -36,8 +37,8 @@ def read_documents(
 ) -> list[VersionedValue | None]:
     """Return documents in the order of `keys`. `query` takes a statement and its values, and returns the rows."""
     rows = []
-    for start in range(0, len(keys), _KEYS_PER_READ):
-        statement, values = _select_unexpired("key, value, version", keys[start : start + _KEYS_PER_READ])
+    for chunk in batched(keys, _KEYS_PER_READ):
+        statement, values = _select_unexpired("key, value, version", chunk)
         rows += query(statement, **values)
     found = {key: VersionedValue(bytes(value), int(version)) for key, value, version in rows}
     return [found.get(key) for key in keys]

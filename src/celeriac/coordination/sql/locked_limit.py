@@ -15,7 +15,7 @@ from celeriac.coordination.permits import (
 from celeriac.coordination.sql import permit_statements as sql
 from celeriac.coordination.sql.transaction import Reply, Transaction
 
-ReadHandoffs = Callable[[], list[ParkedMessage]]
+type ReadHandoffs = Callable[[], list[ParkedMessage]]
 
 
 def lock_limits(transaction: Transaction, capacities: Mapping[str, int | None]) -> dict[str, LockedLimit]:

@@ -2,12 +2,13 @@
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Select, func, select, tuple_
 
 from celeriac.connections.sampling import estimate_counts
-from celeriac.coordination.sql.permit_rows import split_into_chunks
+from celeriac.coordination.sql.permit_rows import CHUNK
 from celeriac.coordination.sql.tables import IS_PARKED, limits, permits
 
 #: The tasks of a group are counted up to this number, and estimated beyond it.
@@ -84,7 +85,7 @@ def _count_lines(connection: Connection, names: Sequence[str], at_most: int) -> 
     query = select(limits.c.name, select(func.count()).select_from(line.subquery()).scalar_subquery())
     return {
         name: count
-        for chunk in split_into_chunks(names)
+        for chunk in batched(names, CHUNK)
         for name, count in connection.execute(query.where(limits.c.name.in_(chunk)))
     }
 

@@ -3,7 +3,8 @@
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from itertools import batched
+from typing import Any
 
 from sqlalchemy import ColumnElement, Connection, Select, bindparam, exists, func, or_, select
 
@@ -29,6 +30,7 @@ from celeriac.coordination.sql.parked import (
 )
 from celeriac.coordination.sql.permit_rows import (
     ACTIVE_COLUMNS,
+    CHUNK,
     FIRST_PARKED,
     LINE_ORDER,
     PARKED,
@@ -37,12 +39,10 @@ from celeriac.coordination.sql.permit_rows import (
     STORED,
     ActiveRow,
     parse_parked_messages,
-    split_into_chunks,
 )
 from celeriac.coordination.sql.tables import IS_HANDOFF, IS_PARKED, limits, permits
 from celeriac.coordination.sql.turns import oldest_place, place_of_row
 
-T = TypeVar("T")
 #: Messages can be large.
 _MESSAGES_PER_READ = 100
 _row = permits.c
@@ -79,7 +79,7 @@ class SqlPermitReader:
                 .limit(count)
             ).all()
             active: dict[str, list[tuple[ActiveRow, bool]]] = defaultdict(list)
-            for names in split_into_chunks([row[0] for row in found]):
+            for names in batched([row[0] for row in found], CHUNK):
                 for state in (RUNNING, RESERVED):
                     rows = select(_row.limit_name, is_parked_elsewhere, *ACTIVE_COLUMNS)
                     holders: Iterable[Any] = connection.execute(rows.where(_row.limit_name.in_(names), state))
@@ -113,7 +113,7 @@ class SqlPermitReader:
         with self._database.reading() as connection:
             rows = [
                 row
-                for item in split_into_chunks(names)
+                for item in batched(names, CHUNK)
                 for row in connection.execute(query.where(limits.c.name.in_(item)))
             ]
         found = {row[0]: LimitUsage(*row) for row in rows}
@@ -130,7 +130,7 @@ class SqlPermitReader:
         found = {}
         with self._database.reading() as connection:
             sizes = count_parked_by_limit(connection, names)
-            for chunk in split_into_chunks(names):
+            for chunk in batched(names, CHUNK):
                 for name, capacity, running, reserved in connection.execute(
                     query.where(limits.c.name.in_(chunk))
                 ):
@@ -143,7 +143,7 @@ class SqlPermitReader:
 
     def read_holders(self, names: Sequence[str]) -> dict[str, list[PermitHolder]]:
         holders: dict[str, list[PermitHolder]] = {name: [] for name in names}
-        for chunk in split_into_chunks(list(holders)):
+        for chunk in batched(list(holders), CHUNK):
             query = select(_row.limit_name, self._database.clock(), *ACTIVE_COLUMNS)
             query = query.where(_row.limit_name.in_(chunk))
             rows = self._fetch_rows(query.where(RUNNING).union_all(query.where(RESERVED)))
@@ -175,7 +175,7 @@ class SqlPermitReader:
 
     def find_parked_tasks(self, task_ids: Sequence[str]) -> list[ParkedMessage]:
         found: dict[str, ParkedMessage] = {}
-        for chunk in split_into_chunks(task_ids, _MESSAGES_PER_READ):
+        for chunk in batched(task_ids, _MESSAGES_PER_READ):
             for stored in parse_parked_messages(self._fetch_rows(_parked_with_tickets(STORED, chunk))):
                 found[stored.ticket] = stored
             if missing := {task_id for task_id in chunk if task_id not in found}:
@@ -190,7 +190,7 @@ class SqlPermitReader:
 
     def iter_first_parked_of_each(self, names: Sequence[str]) -> Iterator[ParkedMessage]:
         tickets = self._read_column_of_first_parked(_row.who, names)
-        for chunk in split_into_chunks(list(tickets.values()), _MESSAGES_PER_READ):
+        for chunk in batched(list(tickets.values()), _MESSAGES_PER_READ):
             for stored in parse_parked_messages(self._fetch_rows(_parked_with_tickets(STORED, chunk))):
                 if tickets.get(stored.limit) == stored.ticket:
                     yield stored
@@ -201,7 +201,7 @@ class SqlPermitReader:
     def select_parked_tickets(self, tickets: Sequence[str]) -> set[str]:
         return {
             ticket
-            for chunk in split_into_chunks(tickets)
+            for chunk in batched(tickets, CHUNK)
             for (ticket,) in self._fetch_rows(_parked_with_tickets(select(_row.who), chunk))
         }
 
@@ -212,7 +212,7 @@ class SqlPermitReader:
         query = select(limits.c.name, first.scalar_subquery())
         return {
             name: value
-            for chunk in split_into_chunks(names)
+            for chunk in batched(names, CHUNK)
             for name, value in self._fetch_rows(query.where(limits.c.name.in_(chunk)))
             if value is not None
         }
@@ -284,7 +284,7 @@ class SqlPermitReader:
             IS_PARKED & _row.task_group.is_(None) & _starts_with_condition(_row.limit_name, prefix),
         )
 
-    def _iter_pages(
+    def _iter_pages[T](
         self, read_next: Callable[[Connection, T, Any], list[tuple[str, int, str]]], which: T
     ) -> Iterator[ParkedMessage]:
         chunk: list[tuple[str, int, str]] = []

@@ -1,6 +1,6 @@
 """The states of a row in the permits table, and the queries that its readers share."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, select
@@ -42,11 +42,6 @@ class ActiveRow(NamedTuple):
 
 
 ACTIVE_COLUMNS = (_row.who, _row.is_running, _row.run, _row.place, _row.lapses_at, _row.message.is_not(None))
-
-
-def split_into_chunks[T](items: Sequence[T], size: int = CHUNK) -> Iterator[Sequence[T]]:
-    """Yield `size` items at a time."""
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def parse_parked_messages(rows: Iterable[Any]) -> list[ParkedMessage]:

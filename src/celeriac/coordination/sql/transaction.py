@@ -20,7 +20,7 @@ from sqlalchemy.exc import DBAPIError
 from celeriac.errors import CoordinationUnavailable
 
 #: Returns a statement's rows, and waits for them if necessary.
-Reply = Callable[[], list[tuple[Any, ...]]]
+type Reply = Callable[[], list[tuple[Any, ...]]]
 
 #: Separates the parts of a statement that `together` has built.
 PART_SEPARATOR = ";"

@@ -11,7 +11,7 @@ DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
 GREEN, ORANGE, RED = "green", "orange", "red"
 
 #: Threshold steps: each colour, and the value from which it applies.
-ThresholdSteps = tuple[tuple[str, float], ...]
+type ThresholdSteps = tuple[tuple[str, float], ...]
 NEUTRAL: ThresholdSteps = ()
 BAD_ABOVE_ZERO: ThresholdSteps = ((ORANGE, 1),)
 

@@ -7,7 +7,7 @@ from typing import Any
 from celeriac.deploy.yaml import CommentedValue, dump_all
 
 #: Takes the indentation of a key, and returns the template lines that replace it.
-Block = Callable[[int], str]
+type Block = Callable[[int], str]
 
 
 class TemplatePlaceholders:

@@ -18,7 +18,7 @@ from celeriac.plan.topology import kubernetes_name, to_dns_label
 #: Source: kubernetes.io, "Labels and Selectors"
 _LABEL_VALUE = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?\Z")
 
-KubernetesObject = dict[str, Any]
+type KubernetesObject = dict[str, Any]
 
 
 def kubernetes_app_name(plan: Plan) -> str:

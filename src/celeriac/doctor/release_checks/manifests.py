@@ -10,7 +10,7 @@ from celeriac.app.deployment.manifest import Manifest, Model, Parameter, TaskCon
 #: "all": every call that the old release sends would fail. "some": that depends on the call.
 #: "older": only calls that the old release accepts but does not send by default would fail.
 Reach = Literal["all", "some", "older"]
-Schema = dict[str, Any]
+type Schema = dict[str, Any]
 _POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 _KEEP_ARGUMENTS = (
     "give new parameters and fields a default, and keep accepting the old ones for one more release"

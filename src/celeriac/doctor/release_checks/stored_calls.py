@@ -23,9 +23,9 @@ from celeriac.tasks.batched import is_batched, require_single_call_argument
 from celeriac.tasks.pickled import pickle_mismatch
 
 #: Stands for an argument that a workflow supplies later, such as the result of the previous step.
-_RESULT = object()
+_RESULT = sentinel("_RESULT")
 #: Stands for the arguments that Celery passes to an errback, which depend on the errback's signature.
-_FAILURE = object()
+_FAILURE = sentinel("_FAILURE")
 #: Celery's tasks that call another task for each item of a list.
 _MAPS = ("celery.map", "celery.starmap", "celery.chunks")
 

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from signal import Signals
-from typing import Any
+from typing import Any, override
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from celery.concurrency.base import BasePool
@@ -55,11 +55,13 @@ class TaskPool(BasePool):
         #: Set by the worker's `Shutdown`.
         self.while_stopping: Callable[[], None] = lambda: None
 
+    @override
     def on_start(self) -> None:
         """Start the loop's thread."""
         _raise_gc_threshold()
         self._thread.start()
 
+    @override
     def on_stop(self) -> None:
         """Wait for all accepted tasks to finish."""
         if self._thread.is_alive():
@@ -69,6 +71,7 @@ class TaskPool(BasePool):
             self._threads.shutdown()
             self._stop_event_loop()
 
+    @override
     def on_terminate(self) -> None:
         """Cancel all tasks without recording an outcome, so that their messages are redelivered."""
         if self._thread.is_alive():
@@ -78,6 +81,7 @@ class TaskPool(BasePool):
             self._threads.shutdown(wait=False, cancel_futures=True)
             self._stop_event_loop()
 
+    @override
     def on_apply(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> AsyncioPoolJob:
         """Start a task, or queue it until a slot is free."""
         names = ("callback", "accept_callback", "timeout_callback", "error_callback")
@@ -93,6 +97,7 @@ class TaskPool(BasePool):
         self._start_queued_jobs()
         return job
 
+    @override
     def terminate_job(self, pid: int, signal: int | None = None) -> None:
         """Terminate a task. SIGUSR1 raises `SoftTimeLimitExceeded` in it, and any other signal cancels it."""
         is_soft = signal == Signals.SIGUSR1
@@ -204,6 +209,7 @@ class TaskPool(BasePool):
             self._thread.join(5)
 
     @property
+    @override
     def info(self) -> dict[str, Any]:
         return {**super().info, "running": len(self._running), "waiting": len(self._waiting)}
 

@@ -5,7 +5,7 @@ due tasks faster than it runs them, while other slots are idle.
 """
 
 import time
-from typing import Any
+from typing import Any, override
 
 from celery.worker.request import Request
 from kombu.asynchronous.timer import Timer
@@ -21,6 +21,7 @@ class SlotTimer(Timer):
         super().__init__(max_interval=60.0)
         self.due_tasks: list[tuple[float, Any]] = []
 
+    @override
     def call_at(self, eta: Any, fun: Any, args: Any = (), kwargs: Any = None, priority: int = 0) -> Any:
         """Schedule a call for the monotonic time `eta`."""
         latest = time.monotonic() + _CLOCK_DIFFERENCE_S

@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Any
+from typing import Any, override
 
 from celery.worker import state
 from kombu.utils.limits import TokenBucket
@@ -58,6 +58,7 @@ class SharedTokenBucket(TokenBucket):
         self._wait_s = 0.0
         self._turn_at: float | None = None
 
+    @override
     def add(self, item: tuple[Any, int]) -> None:
         """Add a request and its cost in tokens. One that has already waited in the parent goes first, at no cost."""
         request = item[0]
@@ -66,6 +67,7 @@ class SharedTokenBucket(TokenBucket):
         else:
             self.contents.append(item)
 
+    @override
     def can_consume(self, tokens: int = 1) -> bool:
         """Take the token if it is available."""
         if not tokens:
@@ -81,6 +83,7 @@ class SharedTokenBucket(TokenBucket):
             self._turn_at = None
         return not self._wait_s
 
+    @override
     def expected_time(self, tokens: int = 1) -> float:
         """Return the seconds until the next token. Celery calls this right after `can_consume` has refused."""
         return self._wait_s

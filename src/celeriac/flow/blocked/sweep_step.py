@@ -2,7 +2,7 @@
 
 import time
 from contextlib import suppress
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps
 
@@ -38,6 +38,7 @@ class SweepStep(bootsteps.StartStopStep):
             on_error=lambda error: emit("flow", "flow.sweep_failed", error=str(error)),
         )
 
+    @override
     def start(self, worker: Any) -> None:
         """Start sweeping."""
         flow = runtime_of(self._app).flow
@@ -63,6 +64,7 @@ class SweepStep(bootsteps.StartStopStep):
             self._ask_at = time.monotonic() + min(due_in_s, self._idle_interval_s)
         return self._interval_s
 
+    @override
     def stop(self, worker: Any) -> None:
         """Stop sweeping."""
         self._loop.stop()

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from celeriac.coordination.documents import overwrite_document
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.interventions.overrides import Item, LimitOverride, Pause, PauseAndOverrideStore
+from celeriac.flow.interventions.overrides import LimitOverride, Pause, PauseAndOverrideStore
 
 
 def uncopied_pauses(source: FlowContext, target: FlowContext | None) -> dict[str, Pause]:
@@ -70,7 +70,9 @@ def _marker_key(target: FlowContext, name: str, item: Pause | LimitOverride) -> 
     return f"moved:{short_sha256_digest(repr((target.plan.name, name, item)))}"
 
 
-def _uncopied(items: Mapping[str, Item], target: FlowContext | None) -> dict[str, Item]:
+def _uncopied[Item: (Pause, LimitOverride)](
+    items: Mapping[str, Item], target: FlowContext | None
+) -> dict[str, Item]:
     return {
         name: item for name, item in items.items() if target is None or not _is_copied(target, name, item)
     }

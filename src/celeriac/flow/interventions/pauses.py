@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from celery import bootsteps
 from celery.worker.consumer.control import Control
@@ -118,6 +118,7 @@ class PauseStep(bootsteps.StartStopStep):
             consumer.app.amqp.queues.deselect(queue)
             self._log_queue_paused(queue)
 
+    @override
     def start(self, consumer: Any) -> None:
         """Start the timer that applies pauses while the worker is connected."""
         self._connected_at = self._connected_at or time.monotonic()
@@ -127,6 +128,7 @@ class PauseStep(bootsteps.StartStopStep):
             _POLL_INTERVAL_S, consumer.call_soon, (self._cancel_or_restore_queue_consumers, consumer)
         )
 
+    @override
     def stop(self, consumer: Any) -> None:
         """Cancel the timer while the worker is disconnected."""
         if self._timer is not None:

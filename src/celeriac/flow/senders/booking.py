@@ -22,7 +22,7 @@ from celeriac.publish.admission import Publication
 #: Fewer calls under one rate are not worth a request.
 MIN_BOOKED = 20
 
-_Bookings = list[tuple[SharedRateLimiter, list[TaskMessage]]]
+type _Bookings = list[tuple[SharedRateLimiter, list[TaskMessage]]]
 
 
 class StartBooker:

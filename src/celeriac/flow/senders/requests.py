@@ -1,7 +1,6 @@
 """A sender's requests to the coordination store, which count against the deadline of its send."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.errors import CoordinationError
@@ -12,8 +11,6 @@ from celeriac.flow.store_timeout import StoreTimeoutRunner
 from celeriac.message import TaskMessage
 from celeriac.publish.send import ATTEMPTS_PER_DEADLINE, Send
 from celeriac.system.deadlines import waiting_clock
-
-T = TypeVar("T")
 
 
 class StoreRequests:
@@ -48,15 +45,15 @@ class StoreRequests:
             or is_any_worker_sweeping_store(self._context)
         )
 
-    def run_before_publishing(self, operation: Callable[[], T], send: Send, messages: int = 1) -> T:
+    def run_before_publishing[T](self, operation: Callable[[], T], send: Send, messages: int = 1) -> T:
         """Leave the end of the deadline to the broker, which takes the messages if the store does not respond."""
         return self.run(operation, send, messages, kept_s=self.broker_share_s)
 
-    def run_for_place(self, operation: Callable[[], T], send: Send, messages: int) -> T:
+    def run_for_place[T](self, operation: Callable[[], T], send: Send, messages: int) -> T:
         """Ask the store even after a recent timeout, unless the messages can wait where they are stored."""
         return self.run(operation, send, messages, may_skip=send.is_stored)
 
-    def run(
+    def run[T](
         self,
         operation: Callable[[], T],
         send: Send,

@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from itertools import batched
 from random import random
 from typing import Literal, NamedTuple
 from uuid import uuid4
@@ -188,8 +189,8 @@ class SharedBreaker:
         for breaker in breakers:
             keys_by_ttl[breaker._state_ttl("closed")].append(breaker._key)
         for ttl, keys in keys_by_ttl.items():
-            for start in range(0, len(keys), _CHUNK):
-                _close_states(store, keys[start : start + _CHUNK], ttl)
+            for chunk in batched(keys, _CHUNK):
+                _close_states(store, chunk, ttl)
         index.remove(listed)
         for name in dict.fromkeys(breaker.settings.name for breaker in breakers):
             emit("flow", "breaker.reset", breaker=breakers[0]._label if len(breakers) == 1 else name)
@@ -320,8 +321,7 @@ def select_unclosed(
     store: Coordination, listed: Sequence[ListedBreaker]
 ) -> Iterator[tuple[ListedBreaker, BreakerState]]:
     """Yield those entries of the `BreakerIndex` that are open or probing, each with its state."""
-    for start in range(0, len(listed), _CHUNK):
-        chunk = listed[start : start + _CHUNK]
+    for chunk in batched(listed, _CHUNK):
         documents = store.load_documents([_state_key(entry.name, entry.key) for entry in chunk])
         for entry, (state, _) in zip(chunk, map(_parse_state, documents), strict=True):
             if state.state != "closed":

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from datetime import timedelta
 from functools import wraps
 from types import TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from celery import Celery, current_app
 
@@ -18,7 +18,6 @@ from celeriac.message.received import running_message
 from celeriac.plan import Breaker
 from celeriac.runtime import flow_of
 
-F = TypeVar("F", bound=Callable[..., Any])
 _DEFAULTS = Breaker(name="")
 #: The blocks that the current thread or coroutine has entered, with the innermost last.
 _entered: ContextVar[tuple[AbstractContextManager[None], ...]] = ContextVar("celeriac breakers", default=())
@@ -73,7 +72,7 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
         _entered.set(tuple(outer))
         return breaker_context.__exit__(kind, error, trace)
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., Any]](self, function: F) -> F:
         """Decorate a function or a coroutine function, so that each call runs under the breaker."""
 
         async def guarded_coroutine(*args: Any, **kwargs: Any) -> Any:

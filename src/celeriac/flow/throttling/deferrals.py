@@ -6,6 +6,7 @@ The call's message has the same fact, but some brokers cannot show a delayed mes
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from itertools import batched
 from typing import Literal
 
 from celeriac.coordination import ABSENT
@@ -16,7 +17,7 @@ from celeriac.flow.identity import short_sha256_digest
 from celeriac.flow.messages import ticket_of
 from celeriac.message import TaskMessage
 
-Throttle = Literal["breaker", "rate"]
+type Throttle = Literal["breaker", "rate"]
 THROTTLES: tuple[Throttle, ...] = ("breaker", "rate")
 #: A note outlasts its wait by this much, because the message is sent after it.
 _MARGIN = timedelta(seconds=30)
@@ -46,8 +47,7 @@ def read_deferrals(context: FlowContext, tickets: Sequence[str]) -> dict[str, Th
     """Return what has deferred each of these calls, omitting the others. Raises `CoordinationError` in an outage."""
     by_value = {throttle.encode(): throttle for throttle in THROTTLES}
     deferrals = {}
-    for start in range(0, len(tickets), _CHUNK):
-        chunk = tickets[start : start + _CHUNK]
+    for chunk in batched(tickets, _CHUNK):
         notes = context.store.load_documents([_note_key(context, ticket) for ticket in chunk])
         for ticket, note in zip(chunk, notes, strict=True):
             if note is not None and note.value in by_value:

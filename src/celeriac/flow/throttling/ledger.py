@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from random import random
-from typing import TypeVar
 
 import msgspec
 
@@ -18,8 +17,6 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.flow.throttling.rates import rate_to_spec
 from celeriac.units import HIGHEST_COST, Rate, parse_rate
-
-T = TypeVar("T")
 
 #: How many of a limit's deferred tasks wait at the broker.
 LINE_LENGTH = 50
@@ -153,7 +150,7 @@ class SharedLedger:
         """Return the stored state."""
         return self._load()[0]
 
-    def change(self, update: Callable[[Ledger, float], T]) -> T:
+    def change[T](self, update: Callable[[Ledger, float], T]) -> T:
         """Apply a function of the ledger and the time atomically, and return its result. It may be called again."""
         for attempt in range(_WRITE_ATTEMPTS):
             ledger, version = self._load()

@@ -3,6 +3,7 @@
 import time
 from collections.abc import Sequence
 from datetime import timedelta
+from itertools import batched
 from random import random
 
 from celeriac.coordination import Coordination, RateSpec
@@ -66,8 +67,8 @@ class SharedRateLimiter:
             Each start on this host's clock, or None if the task may ask for it at once.
         """
         starts: list[float | None] = []
-        for start in range(0, len(task_ids), _CHUNK):
-            chunk = list(map(digest_if_too_long, task_ids[start : start + _CHUNK]))
+        for batch in batched(task_ids, _CHUNK):
+            chunk = list(map(digest_if_too_long, batch))
             waits = self._store.book_rate_slots(self.key, chunk, self._spec)
             now = time.time()
             starts += (now + wait.total_seconds() if wait > self._spec.slack / 2 else None for wait in waits)
@@ -75,8 +76,7 @@ class SharedRateLimiter:
 
     def cancel_reservations(self, task_ids: Sequence[str]) -> None:
         """Give up the start times of all waiting tasks, so that each gets a new one when it asks again."""
-        for start in range(0, len(task_ids), _CHUNK):
-            chunk = task_ids[start : start + _CHUNK]
+        for chunk in batched(task_ids, _CHUNK):
             self._store.cancel_rate_reservations(self.key, list(map(digest_if_too_long, chunk)))
 
     def time_until_reservation(self, task_id: str) -> timedelta | None:

@@ -16,7 +16,7 @@ from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-Shape = list[Any] | None
+type Shape = list[Any] | None
 
 _SCALARS = frozenset({type(None), bool, int, float, str})
 _KNOWN_TO_SERIALIZERS = (str, int, float, bytes, date, time, Decimal, UUID)

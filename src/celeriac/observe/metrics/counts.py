@@ -30,7 +30,7 @@ from celeriac.system.locks import hold_file_lock, lock_file_for_this_process
 
 #: The metric family's name, followed by its label values.
 Key = tuple[str, ...]
-Values = tuple[float, ...]
+type Values = tuple[float, ...]
 
 MAGIC = b"CELBOOK1"
 SUFFIX = ".book"

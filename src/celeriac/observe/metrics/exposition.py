@@ -32,9 +32,9 @@ from celeriac.plan import Plan
 from celeriac.transports.admin import DELAYED
 
 #: The samples of one metric family, by label values.
-Rows = dict[tuple[str, ...], Values]
+type Rows = dict[tuple[str, ...], Values]
 #: The samples of one scrape, by metric family.
-Readings = dict[MetricFamily, Rows]
+type Readings = dict[MetricFamily, Rows]
 
 
 class MetricsCollector(Collector):

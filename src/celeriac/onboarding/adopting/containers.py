@@ -27,7 +27,7 @@ _RELEVANT = re.compile(
 _MALFORMED = (YAMLError, ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 #: Returns the documents of one of the project's YAML files.
-_Loader = Callable[[Path], list[Any]]
+type _Loader = Callable[[Path], list[Any]]
 
 
 class _Definition(msgspec.Struct, frozen=True, kw_only=True):

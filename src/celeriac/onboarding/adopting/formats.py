@@ -25,7 +25,7 @@ from celeriac.onboarding.adopting.services import (
 from celeriac.onboarding.adopting.shell import expand_command_variables, find_exported_variables, split_script
 
 #: Returns the project's copy of a file, given the unit that refers to it and its installed path.
-FileFinder = Callable[[Path, str], Path | None]
+type FileFinder = Callable[[Path, str], Path | None]
 
 SCRIPT_NAME_PREFIXES = ("start", "run", "entrypoint")
 _SHEBANG = re.compile(r"#!.*(?:sh|with-contenv)\b")

@@ -45,7 +45,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True):
 
 
 #: A line number, a command and its other settings.
-ServiceCommand = tuple[int, str, Service]
+type ServiceCommand = tuple[int, str, Service]
 
 _SYSTEMD_STOP_TIMEOUT_S, _SUPERVISORD_STOP_TIMEOUT_S = 90.0, 10.0
 _TIME_SPAN = re.compile(r"\s*([0-9]+(?:\.[0-9]+)?)\s*([a-z]*)\s*")

@@ -162,7 +162,7 @@ class SnapshotFailure(msgspec.Struct, kw_only=True):
     connected: list[str]
 
 
-SnapshotOutcome = AppSnapshot | SnapshotFailure
+type SnapshotOutcome = AppSnapshot | SnapshotFailure
 
 
 class IncludeError(Exception):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from celery import Celery
 from celery.canvas import chain
@@ -21,8 +21,6 @@ from celeriac.onboarding.tutorial.screen import ContinuePrompt, NonInteractivePr
 from celeriac.plan import Plan, list_plan_processes
 from celeriac.runtime import runtime_of
 lazy from celeriac.records import Letter
-
-Value = TypeVar("Value")
 
 #: How long a step waits for an expected outcome.
 STEP_TIMEOUT_S = 60.0
@@ -116,7 +114,7 @@ class TutorialSession:
         unresolved = self.letters.page(letter_filter(states=OPEN), limit=1000)
         return [letter for letter in unresolved if letter.task_id in self.sent]
 
-    def wait_until(
+    def wait_until[Value](
         self, what: str, condition: Callable[[], Value | None], *, look: Callable[[], object] = lambda: None
     ) -> Value:
         """Poll `condition` until it returns a true value, and return that value. `look` is called before each poll.

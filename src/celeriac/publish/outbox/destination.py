@@ -6,7 +6,7 @@ from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import closing
 from contextvars import Context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from sqlalchemy import URL
 
@@ -30,8 +30,6 @@ from celeriac.system.forks import reset_after_fork, reset_if_forked
 
 #: The longest that a caller waits for a lookup. Behind a pooler, callers may be holding every available connection.
 LOOKUP_WAIT_S = 5.0
-
-Answer = TypeVar("Answer")
 
 
 class CallerConnection(NamedTuple):
@@ -166,7 +164,7 @@ class OutboxTableLocator:
             ).ending_with("Nothing was sent.")
         return relay_view is not None
 
-    def _call_on_temporary_outbox(self, method: Callable[[Outbox], Answer]) -> Answer:
+    def _call_on_temporary_outbox[Answer](self, method: Callable[[Outbox], Answer]) -> Answer:
         with closing(Outbox(self._plan)) as outbox:
             return method(outbox)
 

@@ -1,7 +1,7 @@
 """The publishing side of a PostgreSQL channel: queues, exchanges and bindings."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, override
 from uuid import uuid4
 
 from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
@@ -81,10 +81,11 @@ class PublishingChannel(SqlChannel):
 
     # Declaring.
 
+    @override
     def exchange_declare(
         self,
         exchange: str | None = None,
-        type: str = "direct",  # noqa: A002
+        type: str = "direct",
         *args: Any,
         **kwargs: Any,
     ) -> None:
@@ -94,6 +95,7 @@ class PublishingChannel(SqlChannel):
             (exchange or f"amq.{type or 'direct'}", type or "direct"),
         )
 
+    @override
     def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
         if not (if_unused and self.get_table(exchange)):
             self.database.execute_if_tables_exist(
@@ -103,6 +105,7 @@ class PublishingChannel(SqlChannel):
             )
         self.state.exchanges.pop(exchange, None)
 
+    @override
     def queue_declare(self, queue: str | None = None, passive: bool = False, **kwargs: Any) -> Any:
         name = queue or f"amq.gen-{uuid4()}"
         if not passive:
@@ -114,6 +117,7 @@ class PublishingChannel(SqlChannel):
             raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
         return declared
 
+    @override
     def _new_queue(self, queue: str, **kwargs: Any) -> None:
         arguments = kwargs.get("arguments") or {}
         if max_length := arguments.get("x-max-length"):
@@ -121,6 +125,7 @@ class PublishingChannel(SqlChannel):
         values = {"name": queue, **self._queue_expiry_columns(kwargs)}
         self.connection.declare_and_remember(queue, None, _DECLARE_QUEUE, values)
 
+    @override
     def queue_bind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
     ) -> None:
@@ -128,6 +133,7 @@ class PublishingChannel(SqlChannel):
         statement = "INSERT INTO {schema}.celeriac_bindings VALUES (%s, %s, %s) ON CONFLICT DO NOTHING"
         self.connection.declare_and_remember(queue, binding, statement, binding)
 
+    @override
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
     ) -> None:
@@ -138,6 +144,7 @@ class PublishingChannel(SqlChannel):
             binding,
         )
 
+    @override
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
@@ -151,12 +158,14 @@ class PublishingChannel(SqlChannel):
             "SELECT * FROM {schema}.celeriac_delete_queue(%s)", (queue,), timeout_s=SLOW_TIMEOUT_S
         )
 
+    @override
     def list_bindings(self) -> list[tuple[str, str, str]]:
         return self.database.execute_if_tables_exist(
             "SELECT queue, exchange, routing_key FROM {schema}.celeriac_bindings WHERE exchange <> %s",
             (PLANS_EXCHANGE,),
         )
 
+    @override
     def get_table(self, exchange: str) -> list[tuple[str, str, str]]:
         return [(key, "", queue) for queue, name, key in self.list_bindings() if name == exchange]
 
@@ -167,12 +176,14 @@ class PublishingChannel(SqlChannel):
             name for (name,) in self.database.execute_if_tables_exist(query, timeout_s=SLOW_TIMEOUT_S)
         )
 
+    @override
     def _size(self, queue: str) -> int:
         rows = self.database.execute_if_tables_exist(
             "SELECT count(*) FROM {schema}.celeriac_waiting WHERE queue = %s", (queue,)
         )
         return rows[0][0] if rows else 0
 
+    @override
     def _purge(self, queue: str) -> int:
         statement, purged = "SELECT * FROM {schema}.celeriac_purge(%s, %s)", 0
         while True:

@@ -44,7 +44,7 @@ class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
 #: A message's columns, envelope and body.
 EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
 #: A statement that calls `celeriac_send`, and its two parameters.
-SendRequest = tuple[str, str, bytes]
+type SendRequest = tuple[str, str, bytes]
 
 
 class UnackedMessageRef(NamedTuple):

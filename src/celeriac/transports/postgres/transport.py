@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from importlib.metadata import version
-from typing import Any
+from typing import Any, override
 
 from celeriac.plan.brokers import POSTGRES
 from celeriac.redaction import redacted_url
@@ -45,9 +45,11 @@ class Transport(SqlTransport):
         #: The statements that declared each queue and its bindings.
         self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}
 
+    @override
     def driver_version(self) -> str:
         return version("psycopg")
 
+    @override
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         return uri if include_password else redacted_url(uri)
 
@@ -60,6 +62,7 @@ class Transport(SqlTransport):
         """Create the tables when connecting. Celery would restart its consumer without a pause if that failed later."""
         self._creates_tables_on_connect = True
 
+    @override
     def establish_connection(self) -> Any:
         if self._creates_tables_on_connect:
             self.database.has_tables(create=True)

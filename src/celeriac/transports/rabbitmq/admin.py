@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Mapping
 from http.client import HTTPException
-from typing import Any, TypeVar
+from typing import Any
 
 from kombu.exceptions import ChannelError
 from msgspec.structs import replace
@@ -13,8 +13,6 @@ from celeriac.transports.generic import CountOnlyBrokerAdmin, QueueUnavailable, 
 from celeriac.transports.rabbitmq import management
 from celeriac.transports.rabbitmq.delay_queues import count_delayed_messages
 from celeriac.transports.settings import BrokerSettings
-
-T = TypeVar("T")
 
 #: How long the management API is skipped after a failure, so that its timeout does not slow down every call.
 _API_BACKOFF_S = 30.0
@@ -74,7 +72,7 @@ class RabbitMQAdmin(CountOnlyBrokerAdmin):
         )
         return replace(state, unacked=details.get("messages_unacknowledged", 0), oldest_age_s=age_s)
 
-    def _query_management_api(self, request: Callable[..., T], *arguments: str) -> T | None:
+    def _query_management_api[T](self, request: Callable[..., T], *arguments: str) -> T | None:
         api = self.settings.management_url
         if api is None or time.monotonic() < self._api_retry_at:
             return None

@@ -9,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, override
 
 from amqp.exceptions import (  # type: ignore[import-untyped]
     AccessRefused,
@@ -185,6 +185,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 
     # Opening and closing.
 
+    @override
     def establish_connection(self) -> Any:
         self._pid = os.getpid()
         self.channels.clear()
@@ -228,6 +229,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
                 fix="let workers drain the queues, or give RabbitMQ more memory or disk space",
             )
 
+    @override
     def create_channel(self, connection: Any) -> Channel:
         channel: Channel = super().create_channel(connection)
         channel.owner = self
@@ -239,10 +241,12 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         if channel in self.channels:
             self.channels.remove(channel)
 
+    @override
     def qos_semantics_matches_spec(self, connection: Any) -> bool:
         """Make Celery use per-consumer prefetch, the only kind that RabbitMQ 4 and quorum queues support."""
         return True
 
+    @override
     def verify_connection(self, connection: Any) -> bool:
         # If kombu replaced the connection itself, the channels and their deliveries would be lost.
         return self.reconnects or bool(super().verify_connection(connection))
@@ -287,6 +291,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             stop_settling.set()
             self.before_acks.end()
 
+    @override
     def heartbeat_check(self, connection: Any, rate: int = 2) -> None:
         self.reconnects = True
         if self.is_connected():

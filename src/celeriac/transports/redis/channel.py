@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Any
 
 from celeriac.connections.redis_options import sentinel_connection_options
@@ -167,8 +167,7 @@ class LeasingChannel(Leasing, PublishingChannel):
                 self.keys.started_messages_key(queue, consumer),
                 self.keys.crash_counts_key(queue),
             ]
-            for start in range(0, len(held_messages), 1000):
-                batch = held_messages[start : start + 1000]
+            for batch in batched(held_messages, 1000):
                 marks = [held.mark for held in batch if held.mark]
                 arguments: list[int | str] = [len(batch), *(held.number for held in batch), *marks]
                 try:

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from redis import exceptions
 
@@ -21,7 +21,6 @@ _PAUSE_S = 0.01
 #: How long calls to an unresponsive master fail immediately.
 _FAIL_FAST_S = 1.0
 
-Reply = TypeVar("Reply")
 Command = Sequence[Argument]
 
 
@@ -91,7 +90,7 @@ class ClusterClient[MasterClient: Client](Client):
         for client in self.used_server_clients:
             client.disconnect()
 
-    def _split_requests_across_masters(
+    def _split_requests_across_masters[Reply](
         self,
         requests: list[Any],
         key_of: Callable[[Any], Any],
@@ -120,7 +119,9 @@ class ClusterClient[MasterClient: Client](Client):
             replies_by_index.update(zip(indexes, replies, strict=True))
         return [replies_by_index[index] for index in range(len(requests))]
 
-    def _call_master_of_key(self, key: str | bytes | None, call: Callable[[MasterClient], Reply]) -> Reply:
+    def _call_master_of_key[Reply](
+        self, key: str | bytes | None, call: Callable[[MasterClient], Reply]
+    ) -> Reply:
         """Call the master of a key, and retry briefly while the key is migrating."""
         give_up_at = time.monotonic() + _MIGRATION_WAIT_S
         while True:
@@ -132,7 +133,9 @@ class ClusterClient[MasterClient: Client](Client):
                     raise
             time.sleep(_PAUSE_S)
 
-    def _call_master_or_fail_fast(self, master: Address, call: Callable[[MasterClient], Reply]) -> Reply:
+    def _call_master_or_fail_fast[Reply](
+        self, master: Address, call: Callable[[MasterClient], Reply]
+    ) -> Reply:
         """Call one master. If it was unreachable within the last second, raise that error again without waiting."""
         if master in self._unavailable:
             until, error = self._unavailable[master]
@@ -158,7 +161,7 @@ class ClusterClient[MasterClient: Client](Client):
             lambda: cluster.master_of_slot(cluster.hash_slot_of_key(key))
         )
 
-    def _read_slot_map_with_coded_errors(self, call: Callable[[], Reply]) -> Reply:
+    def _read_slot_map_with_coded_errors[Reply](self, call: Callable[[], Reply]) -> Reply:
         try:
             return call()
         except exceptions.RedisError as error:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any
 
 from msgspec.structs import replace
@@ -35,11 +36,7 @@ class QueueCounter:
         """Return the state of each queue, without its deferred messages."""
         self._consumers = {name: self._consumers.get(name, []) for name in names}
         size = 1 if keys.spans_multiple_servers else _QUEUES_PER_REQUEST
-        return [
-            state
-            for start in range(0, len(names), size)
-            for state in self._count_batch(server, keys, names[start : start + size])
-        ]
+        return [state for chunk in batched(names, size) for state in self._count_batch(server, keys, chunk)]
 
     def _count_batch(self, server: Client, keys: KeyNames, names: Sequence[str]) -> list[QueueState]:
         for _ in range(_MAX_ATTEMPTS):

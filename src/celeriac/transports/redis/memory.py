@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from itertools import batched
 
 from celeriac.connections.scripts import read_script
 from celeriac.coordination.redis.permit_scripts import SHARED_KEYS
@@ -38,8 +39,8 @@ def measure_contents(server: Client, labels: Mapping[str, str], used_bytes: int)
     """
     sizes: Counter[str] = Counter()
     names = list(labels)
-    for start in range(0, len(names), _SAMPLE_SIZE):
-        for key, size in _measure(server, "", *names[start : start + _SAMPLE_SIZE])[1]:
+    for chunk in batched(names, _SAMPLE_SIZE):
+        for key, size in _measure(server, "", *chunk)[1]:
             sizes[labels[key.decode()]] += size
     # Results are often in another database of the same server.
     databases = re.findall(r"^db(\d+):", server.run_command("INFO", "keyspace").decode(), re.MULTILINE)

@@ -4,7 +4,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from redis import Connection as PlainConnection
 from redis import ConnectionPool, SSLConnection
@@ -94,6 +94,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         return make(self.make_pool(), self.connection.at)
 
     @contextmanager
+    @override
     def conn_or_acquire(self, client: Any = None) -> Iterator[Any]:
         """Yield kombu's client for bindings and broadcasts, and convert its exceptions into coded errors."""
         try:
@@ -152,6 +153,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
     def _binding_deadlines_key(self, exchange: str) -> str:
         return f"{self.global_keyprefix}{self.keyprefix_temporary_bindings % (exchange,)}"
 
+    @override
     def _delete(
         self, queue: str, exchange: str, routing_key: str, pattern: str, *args: Any, **kwargs: Any
     ) -> None:
@@ -170,6 +172,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
     def _encode_binding(self, routing_key: str, pattern: str, queue: str) -> str:
         return str(self.sep.join((routing_key or "", pattern or "", queue or "")))
 
+    @override
     def _has_queue(self, queue: str, **kwargs: Any) -> bool:
         keys = self.keys
         return any(
@@ -186,6 +189,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
             )
         )
 
+    @override
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
@@ -216,6 +220,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         super().after_reply_message_received(queue)
         self._ttls_s.pop(queue, None)
 
+    @override
     def _size(self, queue: str) -> int:
         sizes = self._server.run_pipeline(
             (
@@ -225,6 +230,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         )
         return sum(sizes)
 
+    @override
     def _purge(self, queue: str) -> int:
         return int(
             self._server.run_script(
@@ -246,6 +252,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         """See `DeduplicatingChannel`."""
         self._server.run_pipeline([("EXPIRE", self.keys.dedup_key(*key), after_s) for key in keys])
 
+    @override
     def basic_publish(
         self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
     ) -> None:
@@ -267,6 +274,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         step = self._round_to_priority_step(clamped_message_priority({"properties": {"priority": priority}}))
         return self.keys.ready_list_key(queue, step)
 
+    @override
     def create_publish_batch(self, max_size: int) -> PublishBatch:
         return PublishBatch(self, self._sender, max_size)
 

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator, Sequence
+from itertools import batched
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -27,7 +28,7 @@ _COMMANDS_PER_REQUEST = 1000
 _MAX_SERVER_TEXTS = 8
 
 #: The command that reads a list, a sorted set or a hash.
-PageCommand = Literal["LRANGE", "ZSCAN", "HSCAN"]
+type PageCommand = Literal["LRANGE", "ZSCAN", "HSCAN"]
 
 
 class Page(NamedTuple):
@@ -85,8 +86,7 @@ def read_many(server: Client, keys: KeyNames, commands: Sequence[Sequence[str]])
     if keys.spans_multiple_servers:
         return server.run_pipeline(commands)
     replies: list[Any] = []
-    for start in range(0, len(commands), _COMMANDS_PER_REQUEST):
-        batch = commands[start : start + _COMMANDS_PER_REQUEST]
+    for batch in batched(commands, _COMMANDS_PER_REQUEST):
         without_keys = json.dumps([[name, *arguments] for name, _, *arguments in batch])
         replies += server.run_script(_READ_MANY, [command[1] for command in batch], (without_keys,))
     return replies

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from ssl import CERT_REQUIRED
-from typing import Any
+from typing import Any, override
 from urllib.parse import urlsplit
 
 import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis package before kombu fails without it
@@ -40,6 +40,7 @@ class Transport(LeasingTransport, stock.Transport):
         self.lease_s = float(self._options.get("lease", DEFAULT_LEASE_S))
         self.wait_replicas = _validate_wait_replicas_option(self._options.get("wait_replicas", 0))
 
+    @override
     def create_channel(self, connection: Any) -> Any:
         try:
             return super().create_channel(connection)

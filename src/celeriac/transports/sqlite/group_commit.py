@@ -17,7 +17,7 @@ from celeriac.transports.sending import OutgoingMessage
 from celeriac.transports.sqlite.store import BrokerFileConnection
 
 #: Stores the messages of one send in a transaction, and returns their queues.
-Write = Callable[[sqlite3.Connection, Sequence[OutgoingMessage]], set[str]]
+type Write = Callable[[sqlite3.Connection, Sequence[OutgoingMessage]], set[str]]
 #: The maximum number of sends in one transaction, which blocks other processes.
 _MAX_SENDS = 50
 

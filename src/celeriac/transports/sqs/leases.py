@@ -9,7 +9,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Any
 
 from celeriac.events import emit
@@ -205,8 +205,8 @@ class VisibilityTimeoutRenewer:
             held = sorted({**self._held, **self._pending_deletions}.items(), key=lambda item: item[1])
         for url, group in groupby(held, key=lambda item: item[1]):
             handles = [handle for handle, _ in group]
-            for start in range(0, len(handles), BATCH_MAX):
-                self._renew_batch(url, handles[start : start + BATCH_MAX])
+            for chunk in batched(handles, BATCH_MAX):
+                self._renew_batch(url, chunk)
 
     def _renew_batch(self, url: str, handles: Sequence[str]) -> None:
         with self._visibility_lock:
