@@ -1,7 +1,5 @@
 """Demo that answers questions during a burst of background tasks. Exits with 0 if all tasks succeed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Demo that refreshes the catalogue, then confirms orders while a cluster master is killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Runs `celeriac up` and other commands in a copy of the demo project."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
@@ -11,12 +9,11 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
 HERE = Path(__file__).resolve().parent
-Value = TypeVar("Value")
 
 _STOP_TIMEOUT_S = 20.0
 _COMMAND_TIMEOUT_S = 30.0
@@ -33,7 +30,7 @@ class Deadline:
         self.seconds = seconds
         self._ends_at = time.monotonic() + seconds
 
-    def wait_for(self, what: str, condition: Callable[[], Value], every_s: float = 0.2) -> Value:
+    def wait_for[Value](self, what: str, condition: Callable[[], Value], every_s: float = 0.2) -> Value:
         """Call `condition` until it returns a true value, and return that value.
 
         Raises:

@@ -6,8 +6,6 @@
 The exit code is 0 only if every source row was loaded exactly once.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

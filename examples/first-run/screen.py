@@ -1,7 +1,5 @@
 """Terminal output of the demo."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

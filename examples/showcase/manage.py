@@ -1,7 +1,5 @@
 """Django's command-line utility."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

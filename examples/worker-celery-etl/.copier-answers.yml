@@ -10,44 +10,44 @@ _digests:
   ".env.example": 4fdaeed498c4edf91c65c75a6dd216b11f0793bc
   ".github/instructions/service-worker-celery.instructions.md": fd98b8f1fa09174f3c88202e3b66bf31844ffbc9
   ".github/prompts/scaffold-worker-celery-service.md": e409ea3d34b52d332781adbbdf396b569d0b62a4
-  ".github/workflows/ci.yml": 61a9027bafcd395b65548db1f7516ddf6634ff4b
+  ".github/workflows/ci.yml": 4a23e3c7bc3f9df5e3ffb8ea37987324df59a93a
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
-  "AGENTS.md": 02a8b909561d81118af4021bd73b395efd49d063
-  "Dockerfile": 3850b012b7563078b73d64744ba0736d6828ff72
-  "Makefile": 723216a78660ac46a9a588d0f3d7fe66cbd80520
-  "README.md": 80af31952a6292102e4af43cad63f0df2e0f6ff6
+  "AGENTS.md": b8fae005f9fa727fe8f260252dca948bff0de815
+  "Dockerfile": e3718ab378ed0a34884559a6d645970dfbf5d43b
+  "Makefile": 5e72bf2b089eefd960f78ac038426f7271ebfe91
+  "README.md": 6856e29688bb75103d1f2dadd95e1bf165832dd2
   "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
-  "demo/__main__.py": 82bd01cd7144488be1c172cb0f6b1701690c0ad4
-  "demo/screen.py": 1a68acd2e16551b24eb36fc27d976e7d27b40437
-  "demo/tour.py": 912b8bb05fa0a76fff9ed93ef204497ce5a4e2e5
-  "demo/users_api.py": e3634d5d1df6e909e531bea9ad5e8230668ede21
-  "pyproject.toml": be3e3af6ef57d51bce7e373f3aef8774b5b6de7c
-  "requirements-dev.txt": 76bc6260db0407960868fd0d5a9d9f023109b75c
-  "requirements.txt": 2cd2d33c441a2f88f1c365e1c74ae666c045091c
+  "demo/__main__.py": 8af4079bb70e5fb18e4501dcc60950136b09301b
+  "demo/screen.py": d10349afa8375d07e3d23df4ddfe90e46355d4dd
+  "demo/tour.py": 3f875ef8dd79f52d7254d1a797ca750fd08dc01c
+  "demo/users_api.py": d726b83683a47d14d742ad35608ad676e9a25ac6
+  "pyproject.toml": bd91c916286cc98ffc22d2faf1ec3ed0ebdbe900
+  "requirements-dev.txt": b9a7f2c24047e8e278f715fce6fac224d7e7b8dd
+  "requirements.txt": d90c05b3ade4fe7051cd951f872eb7807b884cd0
   "sample/broken.csv": d382b32bf340d88d6dcfded9f7cbce5e83b76984
   "sample/sales.csv": 7e75a7fcf79fade3e56b192f24e0966c66c36389
   "src/__init__.py": e1a28f053b3aa4356d2b9010e819fccc746fdb70
-  "src/celery_app.py": 0c0e13ebb018548dfa78a3781d4b72ffdc625d00
-  "src/config.py": 8d2349a382ad68d6c0e5cd92265cc67e239294e1
-  "src/files.py": 901a20bcb04abc973d4782c897dc4cba01e42e4b
-  "src/progress.py": 5585c799bafb0e31af02dee7be9f45a60dff3a60
-  "src/tables.py": b51dfc977f8e3c85a6e53b736d195b355eae7b08
+  "src/celery_app.py": a6cc03ad7be5bf5c513a437c579a9c8ddd7320b0
+  "src/config.py": cefe73e517ff7c04d2ff225947c1886b3b8f2956
+  "src/files.py": 8990adf6c980add47071e08176a4dd1f119009cc
+  "src/progress.py": c735987ed94861c036d4550c0f73f0af7c053860
+  "src/tables.py": 236279f660a6e38a504dcf8b8a369d19aed2af15
   "src/tasks/__init__.py": 11cdd2fcdf13e22c9be8b7533af90eb8b4c2bdc9
-  "src/tasks/cleanup_tasks.py": 935f49d91558f41fd7938d8587085c510d6afde5
-  "src/tasks/etl_tasks.py": b6d9b59f8e37b527b7164bdf03ceb338086b4810
-  "src/tasks/ml_tasks.py": 4554fcb27df635f0f631e5140039f2566afae507
-  "src/tasks/report_tasks.py": e6c9f8eb6df8c835997c7973f044340847670328
-  "src/tasks/sync_tasks.py": 7b6bde16c2070c8e031cb7044baef8a20b630c92
+  "src/tasks/cleanup_tasks.py": 96d0ac8e8968e6f91cd8a5c4aa56efc94e100b40
+  "src/tasks/etl_tasks.py": 43386fb192582967164e142905659d29a2fa4a10
+  "src/tasks/ml_tasks.py": bdd838190883e1be12079a560ffa1543a3e7fb72
+  "src/tasks/report_tasks.py": 0e71a1c65d912c1a51f03c33640326bd67756497
+  "src/tasks/sync_tasks.py": 253fab27dd948dc3ed5daf004ca1ba915d92e773
   "src/utils/__init__.py": e4dab78de4f605076a4a5ef12af93a42b8d80281
-  "src/utils/logger.py": a529fdf94b94f3115d1cba611192f6c6aee1a851
-  "src/utils/metrics.py": 921aa1b2c8cf3f66546907ed4023f156678a6b40
-  "src/warehouse.py": 30944a50ece3bc2d6ad38d8aac38b9c5b8f1c9a2
+  "src/utils/logger.py": 45dae798a0eb22637c9a522bca4d44766955e73f
+  "src/utils/metrics.py": ef0dc4fb544e13a59fb53d41adeb2855fc1e3d85
+  "src/warehouse.py": 7942081ae6c278713c706556fb452863d8e4e29b
   "src/workflows/__init__.py": 979c58fac7f4370aafd77fbb58b9fef456b8ece9
-  "src/workflows/data_pipeline.py": 3eb5f8961804f618123d7efdb720713252935423
-  "src/workflows/ml_pipeline.py": c7e18e81907a8ae74e4622098f775b95f120927a
-  "tests/conftest.py": 9c6accd7972c8268f6fcb245fd597b460aa26dcd
-  "tests/test_tables.py": 9e14f9685cec6713b738ed2f5afb4f38a729db30
-  "tests/test_tasks.py": 0cfeef5bd8c43fc7d3c980771d630f705c8a2057
-  "tests/test_workflows.py": 60b7d0ad6046212fbfbb08f6aea008fcbf0cd6a4
+  "src/workflows/data_pipeline.py": c4a8b068eca819c188d09c4c2a634e8986876ae0
+  "src/workflows/ml_pipeline.py": cdc7271e1c13c75d1602722f1436a072e4632553
+  "tests/conftest.py": cf4ef28f719de9e0f6ce5674c406b7cac0ad1cde
+  "tests/test_tables.py": 6d338d441fce81fddc7bb8c69ab38ae880881e4b
+  "tests/test_tasks.py": e3a1dbace21bb0b8bf2d8ad8ade6921b619d5b2d
+  "tests/test_workflows.py": 94d037e89b96f006b71368797fc864ea570d4f94

@@ -1,4 +1,4 @@
-# Targets install their own dependencies and need only Python 3.11.
+# Targets install their own dependencies and need only Python 3.15.
 # To use an existing environment: make PYTHON=/path/to/python …
 PYTHON ?= .venv/bin/python
 CELERIAC := $(PYTHON) -m celeriac

@@ -48,7 +48,6 @@ class Recorder:
     def __init__(self) -> None:
         self._records = load_records()
         include = [f"{package}/*" for package in PACKAGES]
-        # Greenlets are not traced separately, because that can hang Python 3.11 when their thread ends.
         self._coverage = coverage.Coverage(data_file=None, config_file=False, include=include)
         self._coverage.set_option("run:disable_warnings", ["no-data-collected"])
 

@@ -8,8 +8,6 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-from support.archives import extract
-
 DOWNLOADS_WITHIN_S = 300
 
 
@@ -62,4 +60,4 @@ def unpack_tests(folder: Path) -> None:
             if path == "pyproject.toml" or is_package or path.startswith("t/integration/"):
                 member.name = path
                 wanted.append(member)
-        extract(archive, folder, wanted)
+        archive.extractall(folder, wanted)

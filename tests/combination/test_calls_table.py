@@ -39,8 +39,6 @@ NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length"}
 NOT_IN_MODE = {"manual": NOT_WITHOUT_WORKER, "inline": {*NOT_WITHOUT_WORKER, "debounce", "unique", "batch"}}
 #: In these cells, a call must arrive while another is running.
 NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|unique)$"
-#: Before 5.7, Celery calls an error handler again if it raises, which hides the outcome of these cells.
-RAISING_HANDLERS = "^error_handler__(retry|dead_letter|breaker|per_key|ordered)$"
 
 
 def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
@@ -61,8 +59,6 @@ def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
 
 
 def is_wanted(cell: Cell) -> bool:
-    if table.IS_OLD_CELERY and re.search(RAISING_HANDLERS, cell.name):
-        return False
     return bool(re.search(os.environ.get("CELERIAC_TEST_CELLS", ""), cell.name))
 
 

@@ -7,8 +7,6 @@ import tarfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from support.archives import extract
-
 REPOSITORY = Path(__file__).resolve().parents[2]
 FIXTURES = Path(__file__).resolve().parent / "fixtures"
 #: One line for each release, oldest first: its commit, and its version if it has one.
@@ -40,4 +38,4 @@ def unpack(commit: str, folder: Path, *paths: str) -> None:
     command = ["git", "archive", commit, *paths]
     packed = subprocess.run(command, cwd=REPOSITORY, stdout=subprocess.PIPE, check=True).stdout
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        extract(archive, folder)
+        archive.extractall(folder)

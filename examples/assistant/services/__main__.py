@@ -3,8 +3,6 @@
 python -m services [COMMAND...]
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

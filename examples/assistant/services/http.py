@@ -1,7 +1,5 @@
 """A small JSON HTTP server that routes requests by method and path."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import threading

@@ -1,7 +1,5 @@
 """An inverted index of the library's passages, with BM25 ranking."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

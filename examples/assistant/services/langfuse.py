@@ -1,7 +1,5 @@
 """A substitute for Langfuse's ingestion API. Traces are stored in memory only."""
 
-from __future__ import annotations
-
 import base64
 import threading
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """An SMTP server that stores messages in a Maildir."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An OpenAI-compatible API for the model "passages-1", which only quotes sentences from the library."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """Runs all local services together."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 

@@ -1,7 +1,5 @@
 """A keyword search service for the library's passages."""
 
-from __future__ import annotations
-
 from http import HTTPStatus
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generates telephone keypad tones as a WAV file."""
 
-from __future__ import annotations
-
 import wave
 from pathlib import Path
 

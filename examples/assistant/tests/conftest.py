@@ -1,7 +1,5 @@
 """Gives each test its own services and data."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a Redis Cluster and the suppliers for as long as a command runs: python -m servers COMMAND..."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A Redis Cluster of six servers: three masters, each with a replica."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -3,8 +3,6 @@
 `python -m servers.suppliers` runs it in a container, on port 8000.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Isolates each test's database and files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

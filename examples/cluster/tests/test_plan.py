@@ -1,7 +1,5 @@
 """Tests of the queues, workers, retries, results and environments in celeriac.toml."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of the tasks."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -3,8 +3,6 @@
 A project that was copied elsewhere installs the wheel that was kept.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

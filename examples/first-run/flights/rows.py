@@ -1,7 +1,5 @@
 """Row validation and transformation."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta

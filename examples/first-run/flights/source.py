@@ -1,7 +1,5 @@
 """Reads the source data and splits it into chunks."""
 
-from __future__ import annotations
-
 import csv
 import importlib.util
 import io

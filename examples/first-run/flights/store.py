@@ -1,7 +1,5 @@
 """The target database. Each chunk is loaded exactly once, in a single transaction."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager

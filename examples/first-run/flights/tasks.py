@@ -1,7 +1,5 @@
 """The pipeline's steps. Each writes its output atomically and is safe to run again."""
 
-from __future__ import annotations
-
 import csv
 import json
 from functools import lru_cache

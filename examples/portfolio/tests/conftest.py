@@ -1,7 +1,5 @@
 """Temporary directories and a test database, of the kind in DATABASE_URL, that is reset after each test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Django admin pages for scenes and pictures."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from gallery.models import Picture, Scene

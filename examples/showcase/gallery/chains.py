@@ -1,7 +1,5 @@
 """The chain that passes a heavy task's result to a light task."""
 
-from __future__ import annotations
-
 from celery import chain
 from celery.canvas import Signature
 

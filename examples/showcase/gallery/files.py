@@ -1,7 +1,5 @@
 """Media files. Writes are atomic, so readers never see a partial file."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

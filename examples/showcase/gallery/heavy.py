@@ -1,7 +1,5 @@
 """CPU-bound tasks. Each process runs one at a time."""
 
-from __future__ import annotations
-
 import celeriac
 from celeriac import HeavyTask
 from django.utils import timezone

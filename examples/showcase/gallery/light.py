@@ -1,7 +1,5 @@
 """I/O-bound tasks, which are retried until they succeed."""
 
-from __future__ import annotations
-
 import json
 from hashlib import sha256
 from urllib.request import Request, urlopen

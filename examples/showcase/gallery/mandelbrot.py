@@ -1,7 +1,5 @@
 """Renders the Mandelbrot set as a PNG in pure Python, as a real single-core workload."""
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

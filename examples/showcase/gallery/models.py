@@ -1,7 +1,5 @@
 """Models for scenes and their pictures."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from django.db import models

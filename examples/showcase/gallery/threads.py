@@ -1,7 +1,5 @@
 """Checks after every run that the task process has only one thread."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from typing import Any

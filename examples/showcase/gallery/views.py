@@ -1,7 +1,5 @@
 """The gallery page, with the newest pictures, their progress and a button that sends a chain."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.http import HttpRequest, HttpResponse

@@ -6,8 +6,6 @@ RABBITMQ_PASSWORD    its password (mypassword)
 RABBITMQ_VHOST       the virtual host it may use (/)
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Database settings: DATABASE_URL if it is set, and otherwise a SQLite file in the project directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit

@@ -1,7 +1,5 @@
 """The heavy workers' app, which registers only the heavy tasks."""
 
-from __future__ import annotations
-
 import os
 
 import celeriac

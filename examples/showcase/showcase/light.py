@@ -1,7 +1,5 @@
 """The light workers' app, which registers only the light tasks."""
 
-from __future__ import annotations
-
 import os
 
 import celeriac

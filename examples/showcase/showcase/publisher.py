@@ -1,7 +1,5 @@
 """The publisher's app. It registers, sends, chains and schedules all tasks, but runs none."""
 
-from __future__ import annotations
-
 import os
 
 import celeriac

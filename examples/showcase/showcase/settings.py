@@ -1,7 +1,5 @@
 """Django's settings; everything about tasks is in celeriac.toml."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """URL configuration."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.conf.urls.static import static
 from django.contrib import admin

@@ -1,7 +1,5 @@
 """Sets up Django with an empty test database and a temporary media directory for each test."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

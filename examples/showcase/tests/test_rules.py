@@ -1,7 +1,5 @@
 """Tests of task registration, retry policies, pool sizes and the single-thread rule."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests of the two tasks, separately and as a chain."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Start the users API and the workers, run the tour, and then stop them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

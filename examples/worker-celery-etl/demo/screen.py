@@ -1,16 +1,12 @@
 """Output and polling helpers for the demo."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from src.celery_app import app
-
-Value = TypeVar("Value")
 
 PATIENCE_S = 120.0
 
@@ -26,7 +22,7 @@ def celeriac(*arguments: str) -> str:
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def until(condition: Callable[[], Value]) -> Value:
+def until[Value](condition: Callable[[], Value]) -> Value:
     """Poll `condition` until it returns a true value, and return that value. Exit on timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while not (found := condition()):

@@ -1,7 +1,5 @@
 """A tour of the project's workflows. `make demo` runs it while the workers are up."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """A local HTTP API of users and their orders, for the demo and the tests."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

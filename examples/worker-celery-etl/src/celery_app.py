@@ -1,7 +1,5 @@
 """The Celery app, configured from celeriac.toml. Use it with `celery -A src.celery_app`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

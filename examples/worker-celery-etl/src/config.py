@@ -1,7 +1,5 @@
 """Application settings from environment variables, with defaults for local development."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

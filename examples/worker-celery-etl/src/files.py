@@ -1,7 +1,5 @@
 """Atomic file writes, which never leave a partial file at the target path if the writer is killed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """Task progress reporting. Callers see `AsyncResult(id).state == "PROGRESS"`, with the details in `.info`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """Parse CSV files in the formats that spreadsheets export. Errors report the line number and the cause."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

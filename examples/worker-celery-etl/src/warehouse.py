@@ -1,7 +1,5 @@
 """The warehouse: tables of totals in SQLite or PostgreSQL. Loading a batch is idempotent."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

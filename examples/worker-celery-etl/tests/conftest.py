@@ -1,7 +1,5 @@
 """Fixtures for empty data directories, sample files and a local users API."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

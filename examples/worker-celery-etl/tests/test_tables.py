@@ -1,7 +1,5 @@
 """Tests of CSV parsing: each export format gives the same rows, and errors report the line and cause."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of individual tasks. A called task is a plain function; a sent task runs inline, as on a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests of whole workflows, both inline (fast) and on a worker process as in production."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

@@ -10,10 +10,13 @@ lazy from redis import Redis, SSLConnection
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.connections.redis_options import DISCOVERY_OPTIONS, no_retry_policy
 from celeriac.errors import CoordinationError
+from celeriac.lazy_names import loaded_names
 from celeriac.origin import install_command
 from celeriac.plan.brokers import capabilities_of, cluster_node_urls, scheme_of, split_failover_urls
 from celeriac.plan.effective import celery_settings_for_store_url
 lazy from celeriac.connections.redis_pools import create_pool
+
+__dir__ = loaded_names(globals())
 
 CONNECT_TIMEOUT_S = 3.0
 ANSWER_TIMEOUT_S = 3.0

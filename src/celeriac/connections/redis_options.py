@@ -7,6 +7,10 @@ lazy import redis
 lazy from redis import backoff
 lazy from redis.retry import Retry
 
+from celeriac.lazy_names import loaded_names
+
+__dir__ = loaded_names(globals())
+
 #: Shorter than the timeouts for a server, because there is another Sentinel to ask.
 SENTINEL_TIMEOUT_S = 2.0
 #: The transport options that specify how to find the master.

@@ -4,6 +4,10 @@ from collections import Counter
 
 lazy from sqlalchemy import Connection
 
+from celeriac.lazy_names import loaded_names
+
+__dir__ = loaded_names(globals())
+
 #: The pages of a PostgreSQL table that a sample reads. A table with no more pages is counted exactly.
 SAMPLED_PAGES = 200
 #: A table can grow from nothing to millions of rows between two runs of ANALYZE, so a bounded read on PostgreSQL must

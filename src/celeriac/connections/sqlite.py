@@ -30,7 +30,7 @@ _execute = sqlite3.Connection.execute
 
 def file_uri(path: Path, mode: str) -> str:
     """Return the URI that opens a file in one of SQLite's modes, such as "ro"."""
-    # Since Python 3.14, `Path.as_uri` imports an HTTP client.
+    # `Path.as_uri` imports an HTTP client.
     return f"file://{quote(bytes(path.absolute()))}?mode={mode}"
 
 

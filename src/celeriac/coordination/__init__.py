@@ -22,6 +22,7 @@ from celeriac.coordination.protocol import (
 )
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
+from celeriac.lazy_names import loaded_names
 lazy from celeriac.connections.redis import open_redis
 lazy from celeriac.connections.sql import (
     is_transient_database_error,
@@ -32,6 +33,8 @@ lazy from celeriac.connections.sql import (
 lazy from celeriac.coordination.redis.store import RedisCoordination
 lazy from celeriac.coordination.sql.store import SqlCoordination
 lazy from celeriac.coordination.sql.tables import layout
+
+__dir__ = loaded_names(globals())
 
 __all__ = [
     "ABSENT",

@@ -5,6 +5,7 @@ to the database, from which `control.deadletters` replays it. Each step removes 
 source only after the destination has confirmed it, so a crash can repeat a step but cannot lose a letter.
 """
 
+from celeriac.lazy_names import loaded_names
 lazy from celeriac.deadletters.call import (
     DecodedCall,
     StoredCall,
@@ -24,6 +25,8 @@ lazy from celeriac.deadletters.lost_parts import LostChordMonitor
 lazy from celeriac.deadletters.publisher import LetterPublisher
 lazy from celeriac.deadletters.recorder import DeadLetterRecorder
 lazy from celeriac.records import Letter
+
+__dir__ = loaded_names(globals())
 
 __all__ = [
     "CallEdit",

@@ -349,7 +349,6 @@ _TOKEN = re.compile(
     re.DOTALL,
 )
 #: Matches consecutive tokens that need no masking in one step: marks, harmless keys, short numbers and words.
-#: The key's repetition is not possessive, because early releases of Python 3.11 then mishandle the lookahead in it.
 _TOKEN_OR_HARMLESS = re.compile(
     rf"(?P<harmless>(?:{_MARK}++|\.\.\.|'(?=[a-z_])(?:(?!{_SENSITIVE_WORDS})[a-z0-9_.-]){{1,64}}'(?=:)"
     rf"|(?![-+0-9_.eE]{{{_DIGITS_MAX + 1}}}){_NUMBER}|{_WORD})+)|{_TOKEN.pattern}",

@@ -113,9 +113,8 @@ class TaskEventDispatcher(EventDispatcher):
         self._flushed_at = 0.0
         if self._is_batching:
             # Connect weakly, because a worker that reconnects creates a new dispatcher and drops the old one.
-            # Without an id, Celery 5.6 ignores a method that another dispatcher has connected.
-            signals.task_received.connect(self._remember_received_request, dispatch_uid=id(self))
-            signals.task_revoked.connect(self._add_task_details_to_revoked_event, dispatch_uid=id(self))
+            signals.task_received.connect(self._remember_received_request)
+            signals.task_revoked.connect(self._add_task_details_to_revoked_event)
 
     @override
     def send(

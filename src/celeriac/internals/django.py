@@ -5,6 +5,10 @@ from typing import Any
 lazy from django.conf import settings
 lazy from django.db import connections
 
+from celeriac.lazy_names import loaded_names
+
+__dir__ = loaded_names(globals())
+
 
 def aliases_in_transaction() -> list[str]:
     """Return the databases on which this thread has an atomic block open. Those of a `TestCase` do not count."""

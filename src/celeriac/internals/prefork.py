@@ -13,8 +13,7 @@ class JobTrackingPool(AsynPool):
         """Discard the jobs that have not been sent to a child, on shutdown or after a lost connection.
 
         Celery also discards jobs that a child has received but not yet accepted. Such a task still runs, but is
-        never acknowledged, so it would run again on another worker. Celery 5.5 even discards the running jobs, and
-        before 5.7 it forgets which children are busy.
+        never acknowledged, so it would run again on another worker.
         """
         sent = [job for job in tuple(self._cache.values()) if getattr(job, "_write_to", None) is not None]
         for job in sent:

@@ -17,8 +17,11 @@ from celery import signals
 from celery.concurrency import get_implementation
 lazy import psutil
 
+from celeriac.lazy_names import loaded_names
 from celeriac.plan.executors import executor_of_pool_class
 from celeriac.system.posix import IS_POSIX
+
+__dir__ = loaded_names(globals())
 
 if IS_POSIX:
     import resource

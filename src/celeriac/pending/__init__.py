@@ -3,6 +3,7 @@
 Every store's implementation is in `celeriac.app.pending_stores`.
 """
 
+from celeriac.lazy_names import loaded_names
 from celeriac.pending.states import BlockedReason, FinishedState, PendingState
 from celeriac.pending.store import (
     PendingCount,
@@ -21,6 +22,8 @@ lazy from celeriac.pending.results import (
     TaskScanResult,
     UnavailableStore,
 )
+
+__dir__ = loaded_names(globals())
 
 __all__ = [
     "BlockedReason",

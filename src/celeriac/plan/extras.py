@@ -2,7 +2,6 @@
 
 import importlib.metadata
 import importlib.util
-import re
 from collections.abc import Iterator
 
 import msgspec
@@ -35,6 +34,7 @@ MODULES = {
 }
 #: The extra that provides the client for each URL scheme that is not a broker.
 _EXTRA_BY_STORE_SCHEME = {"unix": "redis", "postgres": "postgres", "postgresql": "postgres", "s3": "s3"}
+_REDIS_MAJOR = 8
 
 
 class RequiredExtra(msgspec.Struct, frozen=True):
@@ -99,33 +99,27 @@ def report_missing_extras(plan: Plan, report: ProblemReport) -> None:
                 f"this needs the package {MODULES[requirement.extra].partition('.')[0]}, which is not installed here.",
                 fix=install_command(requirement.extra),
             )
-        elif requirement.extra == "redis" and (
-            problem := _describe_outdated_redis(is_broker=requirement.path == ("broker",))
-        ):
+        elif requirement.extra == "redis" and (problem := _describe_outdated_redis()):
             report.add(
                 requirement.path,
                 "PLAN-190",
                 f"this needs {problem}.",
-                fix="pip install 'kombu[redis]' 'redis>=8'",
+                fix=install_command("redis"),
             )
 
 
-def _describe_outdated_redis(*, is_broker: bool) -> str | None:
-    """Return the needed and the installed version of redis-py, if the installed one cannot work.
+def _describe_outdated_redis() -> str | None:
+    """Return the needed and the installed version of redis-py, if the installed one is too old.
 
-    Installing Celeriac can upgrade kombu, which checks its own minimum only when it connects.
+    pip does not notice that if Celeriac is installed without its extra.
     """
     try:
-        redis, kombu = (
-            tuple(map(int, re.findall(r"\d+", importlib.metadata.version(name))[:2]))
-            for name in ("redis", "kombu")
-        )
+        installed = importlib.metadata.version("redis")
     except importlib.metadata.PackageNotFoundError:
         return None
-    needed = (6, 1) if is_broker and kombu >= (5, 7) else (5, 0)
-    if redis >= needed:
+    if int(installed.partition(".")[0]) >= _REDIS_MAJOR:
         return None
-    return f"version {needed[0]}.{needed[1]} or newer of the package redis, and {redis[0]}.{redis[1]} is installed"
+    return f"version {_REDIS_MAJOR} or newer of the package redis, and {installed} is installed"
 
 
 def is_extra_installed(extra: str) -> bool:

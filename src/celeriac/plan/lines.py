@@ -11,7 +11,6 @@ from celeriac.plan.report import PlanPath
 from celeriac.system.patterns import LazyPattern
 
 # Possessive quantifiers and optional closing quotes prevent backtracking. An unclosed string matches to its end.
-# Groups are atomic instead, because early Python 3.11 mismatches a possessive group.
 _TOKEN = LazyPattern(
     r'''
     (?P<string>

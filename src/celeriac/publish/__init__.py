@@ -13,7 +13,10 @@ Alternatives that were rejected:
 - kombu's `Producer.batch` publishes one by one on RabbitMQ, and does not report what was sent before a failure.
 """
 
+from celeriac.lazy_names import loaded_names
 lazy from celeriac.publish.bulk import send_many
 lazy from celeriac.publish.errors import NotSent, PartlySent
+
+__dir__ = loaded_names(globals())
 
 __all__ = ["NotSent", "PartlySent", "send_many"]

@@ -62,8 +62,7 @@ def _predecessor_of(message: TaskMessage) -> tuple[str, int] | None:
 def _successor_ids(request: Any) -> frozenset[object]:
     fields = vars(request)
     if _SUCCESSORS_FIELD not in fields:
-        # Celery 5.5 has already removed the next step from the chain.
-        steps = [fields.get("celeriac_next_step"), *(request.chain or ())[-1:]]
+        steps = (request.chain or ())[-1:]
         links = [*(maybe_list(request.callbacks) or ()), *(maybe_list(request.errbacks) or ())]
         fields[_SUCCESSORS_FIELD] = frozenset(_task_ids([*steps, *links]))
     ids: frozenset[object] = fields[_SUCCESSORS_FIELD]

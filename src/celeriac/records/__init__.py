@@ -5,6 +5,7 @@ rows, newest first. The schema is migrated automatically. Failures raise `Record
 a retry may succeed.
 """
 
+from celeriac.lazy_names import loaded_names
 from celeriac.records.letter import (
     FailureSummary,
     Letter,
@@ -40,6 +41,8 @@ lazy from celeriac.records.audit import AuditEntry, AuditLog
 lazy from celeriac.records.database import PRUNED_AT_ONCE
 lazy from celeriac.records.letters import DeadLetterStore
 lazy from celeriac.records.runs import RunStore
+
+__dir__ = loaded_names(globals())
 
 __all__ = [
     "COUNTED_MAX",

@@ -8,6 +8,10 @@ from functools import lru_cache
 from pathlib import Path
 lazy import ctypes
 
+from celeriac.lazy_names import loaded_names
+
+__dir__ = loaded_names(globals())
+
 
 @dataclass(slots=True, eq=False)
 class Clock:

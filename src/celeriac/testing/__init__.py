@@ -4,9 +4,12 @@
 dead-lettered. The pytest plugin provides the same as fixtures.
 """
 
+from celeriac.lazy_names import loaded_names
 lazy from celeriac.testing.call_log import RanTask, RetriedTask, SentTask
 lazy from celeriac.testing.expect import DeadLetter, Expect, ExpectLetters
 lazy from celeriac.testing.harness import Harness, Mode, bench
+
+__dir__ = loaded_names(globals())
 
 __all__ = [
     "DeadLetter",

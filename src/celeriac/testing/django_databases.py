@@ -18,9 +18,12 @@ lazy from django.db.backends.base.base import BaseDatabaseWrapper
 lazy from django.test.utils import setup_test_environment
 
 from celeriac.errors import TestingError
+from celeriac.lazy_names import loaded_names
 from celeriac.plan.reading import DJANGO_SETTINGS_VARIABLE
 from celeriac.tasks.coroutines import AROUND
 from celeriac.tasks.event_loops import outside_event_loop
+
+__dir__ = loaded_names(globals())
 
 #: The settings that locate a database.
 _LOCATION = ("ENGINE", "NAME", "HOST", "PORT", "USER", "PASSWORD")

@@ -172,9 +172,6 @@ class ResumptionCheck:
         CHECKPOINT_LISTENERS.append(on_checkpoint)
         REPETITION_LISTENERS.append(on_repetition)
         signals.task_postrun.connect(on_end, weak=False)
-        # A tracer keeps the list of receivers that it was built with, which Celery 5.6 replaces when one has died.
-        for task in self._call.app.tasks.values():
-            task.__trace__ = None
         try:
             self._call.clone().apply_async(task_id=own_id)
             self._drain()

@@ -53,5 +53,5 @@ def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool
         return False
     if task_id == request.id:
         return bool(counted_retries(headers) == request.retries + 1)
-    next_step = getattr(request, "celeriac_next_step", None)
+    next_step = request.chain[-1] if request.chain else None
     return isinstance(next_step, dict) and (next_step.get("options") or {}).get("task_id") == task_id

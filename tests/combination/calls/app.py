@@ -2,22 +2,20 @@
 
 import re
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
 import django
 import kombu
 from celery.exceptions import TaskPredicate
 from django.conf import settings
+from django.tasks import task as django_task
 
 import celeriac
 from calls.cells import Call, Cell, read_cells
 from calls.notes import is_first, note
 from celeriac.errors import CeleriacError
 
-HAS_OWN_TASKS = django.VERSION >= (6, 0)
 settings.configure(
-    INSTALLED_APPS=[] if HAS_OWN_TASKS else ["django_tasks"],
     TASKS={"default": {"BACKEND": "celeriac.integrations.django.tasks.CeleriacBackend"}},
 )
 app = celeriac.create_app("celeriac.toml")
@@ -100,8 +98,7 @@ def define(cell: Cell) -> None:
     function: Callable[..., str] = {"bound": bound, "handler": handler}.get(kind, plain)
     function.__name__ = function.__qualname__ = cell.name
     if kind == "django":
-        framework = import_module("django.tasks" if HAS_OWN_TASKS else "django_tasks")
-        globals()[cell.name] = framework.task(function)
+        globals()[cell.name] = django_task(function)
         return
     options = cell.way.task_options | cell.column.task_options
     if kind == "typed":

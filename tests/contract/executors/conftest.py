@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-import celery
 import pytest
 from amqp import NotFound
 from celery import Celery
@@ -45,8 +44,7 @@ worker_send_task_events = true
 task_send_sent_event = true
 result_extended = true
 """
-if celery.version_info >= (5, 6):
-    PLAN += "worker_eta_task_limit = 2\n"
+PLAN += "worker_eta_task_limit = 2\n"
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,6 @@ import time
 from functools import partial
 from typing import Any
 
-import celery
 import pytest
 from celery.exceptions import TaskRevokedError
 
@@ -86,8 +85,6 @@ def test_pool_grows_and_shrinks(shop: Any) -> None:
     skip_unless(shop, "parallel")
     if shop.executor.name == "threads":
         pytest.skip("Celery's threads cannot grow: docs/reference/executors.md")
-    if shop.executor.name in ("gevent", "eventlet") and celery.version_info < (5, 7):
-        pytest.skip("Celery's green pools cannot grow before 5.7")
     assert "ok" in shop.control("pool_grow", 1)
     key, more = shop.key(), shop.slots + 1
     sent = [shop.send("meet", key, number, more) for number in range(more)]

@@ -3,7 +3,6 @@
 import time
 from typing import Any
 
-import celery
 import pytest
 from celery.contrib.abortable import AbortableAsyncResult
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
@@ -88,9 +87,7 @@ def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
     # Before Celery 5.7, `send_task` overrides the task's option by default.
     ignored = shop.app.send_task("shop.silent", (key,), ignore_result=None)
     eventually(lambda: ["silent", key] in shop.lines("recorded"), within=WITHIN_S)
-    # The tracer of Celery 5.5 tracks the start of a call that ignores its result.
-    unfinished = ("PENDING", "STARTED") if celery.version_info < (5, 6) else ("PENDING",)
-    assert shop.send("give", 1, ignore_result=True).state in unfinished
+    assert shop.send("give", 1, ignore_result=True).state == "PENDING"
     failed = shop.send("silent_failure")
     kept = shop.app.AsyncResult(failed.id)
     eventually(lambda: kept.state == "FAILURE", within=WITHIN_S)
@@ -100,12 +97,7 @@ def test_ignored_result_is_only_stored_for_errors_on_request(shop: Any) -> None:
 def test_suite_runs_the_tracer_that_users_get_by_default(shop: Any) -> None:
     # The other executors pass a serialized body to the pool, which only Celery's tracer accepts.
     is_fast = shop.executor.name in ("processes", "asyncio", "threads", "solo") and not slow_path_names()
-    is_supported = celery.version_info >= (5, 6, 3)
-    expected = (
-        "celeriac.fast_paths.tracer"
-        if is_fast and is_supported and not shop.is_typical
-        else "celery.app.trace"
-    )
+    expected = "celeriac.fast_paths.tracer" if is_fast and not shop.is_typical else "celery.app.trace"
     assert shop.send("tracer").get(timeout=WITHIN_S) == expected
     assert shop.send("tracer_tracked").get(timeout=WITHIN_S) == "celery.app.trace"
 

@@ -4,16 +4,11 @@ import gc
 import pickle
 from typing import Any
 
-import celery
 import pytest
 from celery import chord
 from celery.exceptions import TimeoutError as NoResult
 
 from celeriac import Plan, create_app
-
-pytestmark = pytest.mark.skipif(
-    celery.VERSION < (5, 7), reason="Celery 5.6 unsubscribes when any result with the same id is released"
-)
 
 
 @pytest.fixture

@@ -5,7 +5,6 @@ import re
 import sys
 from pathlib import Path
 
-import celery
 import pytest
 from redis import Redis
 
@@ -71,8 +70,6 @@ def worker_command(system: str, slots: int) -> list[str]:
 @pytest.mark.full(except_for=["outcomes", "crashes", "cold_shutdown", "killed_main_process"])
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_application_observes_only_the_documented_differences(scenario, tmp_path, redis_server, request):
-    if scenario in ("outcomes", "crashes") and celery.VERSION < (5, 7):
-        pytest.skip("before 5.7, stock Celery sends no final event for some of these tasks")
     slots, features, settings = SCENARIOS[scenario]
     projects, clients, seen = {}, {}, {}
     for database, system in enumerate(("stock", "celeriac"), 13):

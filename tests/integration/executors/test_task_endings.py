@@ -3,7 +3,6 @@
 import json
 from contextlib import contextmanager
 
-import celery
 import pytest
 
 import celeriac
@@ -181,7 +180,7 @@ def test_on_failure_runs_after_the_last_of_several_timeouts(project):
         app.send_task("repeats", ("repeated",), time_limit=1)
         eventually(lambda: dead_letters(shop), within=120)
         # Celery 5.7 itself calls it after each of them.
-        assert len(notes(shop, "repeated")) == (1 if celery.VERSION < (5, 7) else 3)
+        assert len(notes(shop, "repeated")) == (3)
 
 
 @pytest.mark.full(except_for=["processes"])

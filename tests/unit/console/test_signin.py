@@ -19,7 +19,7 @@ from celeriac.console import signin
 from celeriac.plan import Console, Oidc
 from servers.redis_server import free_port
 
-provider_mock = pytest.importorskip("oidc_provider_mock", reason="the mock provider needs Python 3.12")
+provider_mock = pytest.importorskip("oidc_provider_mock")
 
 URL = "http://127.0.0.1:5580"
 HTML = {"accept": "text/html"}

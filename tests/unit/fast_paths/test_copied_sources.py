@@ -31,8 +31,6 @@ def nothing_looked_into(monkeypatch):
 
 @pytest.mark.parametrize("copy", COPIES)
 def test_each_copy_was_compared_with_the_installed_celery(copy):
-    if celery.__version__ < "5.6.3":
-        pytest.skip("an older Celery may run its own code")
     module = import_module(f"celeriac.fast_paths.{copy}")
     assert functions_with_changed_source(module.COPIED) == {}, (
         "compare the copy with these functions, then add their digests to COPIED"

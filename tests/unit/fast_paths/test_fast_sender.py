@@ -14,9 +14,6 @@ from celeriac.fast_paths.sending import FastTaskSender
 from celeriac.internals.configuration import FastSettingReader
 from celeriac.plan import Queue as PlannedQueue
 
-needs_the_short_way = pytest.mark.skipif(
-    celery.__version__ < "5.6", reason="Celery 5.5 sends with its own code"
-)
 BASIC_PUBLISH = "kombu.transport.virtual.base.Channel.basic_publish"
 
 
@@ -49,7 +46,6 @@ def _ways(app: Celery, **options: Any) -> int:
     return way.call_count
 
 
-@needs_the_short_way
 def test_plain_call_uses_the_fast_path(app: Celery) -> None:
     assert _ways(app) == 1
     assert _ways(app, queue="other", priority=3, headers={"a": 1}, link=app.tasks["short.add"].s(1)) == 1
@@ -77,7 +73,6 @@ def test_arguments_that_do_not_fit_are_refused_as_celery_refuses_them(app: Celer
     assert _sent(app, 1, typing=False)
 
 
-@needs_the_short_way
 def test_patched_celery_functions_are_called(app: Celery) -> None:
     stock_send, stock_apply = celery.Celery.send_task, celery.Task.apply_async
     with mock.patch.object(celery.Celery, "send_task", autospec=True, side_effect=stock_send) as watched:

@@ -12,11 +12,6 @@ from kombu.exceptions import OperationalError
 import celeriac
 from celeriac.fast_paths.tracer import build_fast_tracer
 
-pytestmark = pytest.mark.skipif(
-    celery.__version__ < "5.6.3",
-    reason="an older Celery runs its own tracer",
-)
-
 PLAN = """
 [celeriac]
 name = "traced"
@@ -139,8 +134,6 @@ def run(app, how, name, args, kwargs=None, canvas=None, **headers):
     )
     for signal in told:
         signal.connect(hear)
-    if celery.__version__ < "5.7":  # Its tracer can miss receivers that are connected later.
-        app.tasks[name].__trace__ = trace.build_tracer(name, app.tasks[name], app=app, hostname="worker@host")
     SEEN.clear()
     traced = (
         build_fast_tracer(app.tasks[name], app, lambda: True) if how == "short" else trace.fast_trace_task

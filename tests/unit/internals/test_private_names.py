@@ -8,7 +8,6 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 
-import celery
 import pytest
 
 SOURCES = Path(__file__).parents[3] / "src"
@@ -143,8 +142,6 @@ def test_private_names_are_touched_only_in_their_wrappers():
 
 
 def test_wrapped_private_names_exist_in_the_installed_versions():
-    if celery.__version__ < "5.7":
-        pytest.skip("what a copy of newer code touches is not there, and the copy is not used")
     words: set[str] = set()
     for path in WRAPPERS:
         tree = ast.parse(path.read_text("utf-8"))

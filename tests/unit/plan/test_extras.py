@@ -65,18 +65,10 @@ def test_check_names_missing_extras_of_the_selected_environment(tmp_path, withou
     assert check(read_plan(file, env="production", environ={})) == []
 
 
-@pytest.mark.parametrize(
-    ("kombu", "redis", "needed"),
-    [
-        ("5.7.0", "5.2.1", "6.1"),
-        ("5.5.4", "4.6.0", "5.0"),
-        ("5.5.4", "5.2.1", None),
-        ("5.7.0", "6.1.0b1", None),
-    ],
-)
-def test_check_names_a_redis_client_that_is_too_old(monkeypatch, kombu, redis, needed):
-    monkeypatch.setattr("importlib.metadata.version", {"kombu": kombu, "redis": redis}.get)
+@pytest.mark.parametrize(("redis", "is_too_old"), [("6.4.0", True), ("8.0.0b1", False), ("10.1.0", False)])
+def test_check_names_a_redis_client_that_is_too_old(monkeypatch, redis, is_too_old):
+    monkeypatch.setattr("importlib.metadata.version", {"redis": redis}.get)
     problems = check(Plan(name="shop", broker="redis://localhost/0"), installed=True)
     messages = [problem.message for problem in problems if problem.code == "PLAN-190"]
-    assert bool(messages) == bool(needed)
-    assert all(f"version {needed} or newer" in message for message in messages)
+    assert bool(messages) == is_too_old
+    assert all("version 8 or newer" in message for message in messages)

@@ -4,7 +4,6 @@ import gc
 from collections.abc import Iterator
 from typing import Any
 
-import celery
 import pytest
 from celery import Celery
 from vine import barrier, promise
@@ -12,11 +11,6 @@ from vine import barrier, promise
 from celeriac import Plan, create_app
 
 DONE = {"status": "SUCCESS", "result": 5, "children": [], "traceback": None, "task_id": "one"}
-
-
-needs_no_server = pytest.mark.skipif(
-    celery.__version__ < "5.7", reason="Celery 5.6 subscribes at the server when it is told who waits"
-)
 
 
 @pytest.fixture
@@ -38,7 +32,6 @@ def result(app: Celery) -> Any:
     return app.tasks["results.add"].AsyncResult("one")
 
 
-@needs_no_server
 def test_callbacks_run_in_order_when_the_result_is_ready(result: Any) -> None:
     told: list[Any] = []
     gate = barrier(callback=promise(lambda: told.append("gate")), size=1)
@@ -53,7 +46,6 @@ def test_callbacks_run_in_order_when_the_result_is_ready(result: Any) -> None:
     assert told[-1] == "late"
 
 
-@needs_no_server
 def test_late_or_second_barrier_is_notified_too(result: Any) -> None:
     told: list[int] = []
     first, second, late = (
@@ -66,7 +58,6 @@ def test_late_or_second_barrier_is_notified_too(result: Any) -> None:
     assert told == [0, 1, 2]
 
 
-@needs_no_server
 def test_result_that_arrived_before_the_first_wait_is_found(app: Celery, result: Any) -> None:
     told: list[int] = []
     app.backend._pending_messages.put("one", DONE)
@@ -75,7 +66,6 @@ def test_result_that_arrived_before_the_first_wait_is_found(app: Celery, result:
     assert result.result == 5
 
 
-@needs_no_server
 def test_collected_result_is_no_longer_pending(app: Celery) -> None:
     result = app.AsyncResult("one")
     result.then(barrier(size=1), weak=True)

@@ -5,8 +5,6 @@
 To change a setting, edit celeriac.toml.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from celery.app.defaults import SETTING_KEYS

@@ -1,7 +1,5 @@
 """The Celery app, for Celeriac and for `celery -A catalogue.celery_app_factory`."""
 
-from __future__ import annotations
-
 import structlog
 from celery import Celery
 

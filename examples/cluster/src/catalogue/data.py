@@ -1,7 +1,5 @@
 """Tasks that load price lists and forecast prices."""
 
-from __future__ import annotations
-
 import csv
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Low-priority maintenance tasks."""
 
-from __future__ import annotations
-
 import time
 
 import celeriac

@@ -1,7 +1,5 @@
 """A task that checks whether the catalogue is up to date."""
 
-from __future__ import annotations
-
 import time
 
 import structlog

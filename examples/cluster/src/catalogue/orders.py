@@ -1,7 +1,5 @@
 """Order confirmation. It has the highest priority because a customer is waiting."""
 
-from __future__ import annotations
-
 import structlog
 from sqlalchemy import delete, func, insert, select
 

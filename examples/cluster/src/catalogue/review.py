@@ -1,7 +1,5 @@
 """Records permanently failed tasks for review. `celeriac dead` and the console can replay them."""
 
-from __future__ import annotations
-
 import time
 
 import structlog

@@ -1,7 +1,5 @@
 """The shared file directory and the database, which is PostgreSQL or, in development, a SQLite file."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

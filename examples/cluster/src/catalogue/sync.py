@@ -1,7 +1,5 @@
 """Downloads price lists. The plan configures the retries and a circuit breaker shared by all workers."""
 
-from __future__ import annotations
-
 import os
 from urllib.request import urlopen
 

@@ -3,8 +3,6 @@
 uvicorn catalogue.web:app
 """
 
-from __future__ import annotations
-
 import json
 
 from sqlalchemy import select

@@ -1,7 +1,5 @@
 """The refresh workflow: fetch and load the price lists concurrently, then publish the catalogue."""
 
-from __future__ import annotations
-
 import json
 
 from celery import chain, chord

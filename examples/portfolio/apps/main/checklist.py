@@ -10,7 +10,6 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable
 from io import StringIO
-from typing import TypeVar
 
 from celeriac import Operator, Plan
 from celeriac.errors import redacted
@@ -24,7 +23,6 @@ from django_celery_beat.models import IntervalSchedule, PeriodicTask
 from apps.main import tasks
 from apps.main.models import Project, UserAction
 
-Value = TypeVar("Value")
 WITHIN_S = 60.0
 QUEUES = {
     "send_notification": "high_priority",
@@ -208,7 +206,7 @@ def _plan() -> Plan:
     return plan
 
 
-def _wait(condition: Callable[[], Value], missing: str) -> Value:
+def _wait[Value](condition: Callable[[], Value], missing: str) -> Value:
     deadline = time.monotonic() + WITHIN_S
     while not (found := condition()):
         if time.monotonic() > deadline:

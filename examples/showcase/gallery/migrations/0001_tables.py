@@ -1,7 +1,5 @@
 """Make the tables of scenes and pictures."""
 
-from __future__ import annotations
-
 import django.db.models.deletion
 from django.db import migrations, models
 

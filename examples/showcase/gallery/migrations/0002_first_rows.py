@@ -1,7 +1,5 @@
 """Create three scenes and two disabled schedules, which can be enabled in the admin."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations

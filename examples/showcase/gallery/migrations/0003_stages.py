@@ -1,7 +1,5 @@
 """Track a picture from the time it is requested, with a timestamp for each stage."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import django.utils.timezone

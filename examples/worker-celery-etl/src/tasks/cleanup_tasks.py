@@ -1,7 +1,5 @@
 """The scheduled cleanup of old files."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

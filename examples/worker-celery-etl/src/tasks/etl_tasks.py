@@ -1,7 +1,5 @@
 """ETL tasks and tasks for parallel processing. Each one is safe to run twice."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import ssl

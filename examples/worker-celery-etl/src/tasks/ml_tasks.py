@@ -3,8 +3,6 @@
 scikit-learn is imported inside the tasks, so that only the workers that run them load it into memory.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from pathlib import Path

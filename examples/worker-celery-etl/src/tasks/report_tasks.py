@@ -1,7 +1,5 @@
 """Reports on the data in the warehouse."""
 
-from __future__ import annotations
-
 import csv
 import io
 from datetime import UTC, date, datetime, timedelta

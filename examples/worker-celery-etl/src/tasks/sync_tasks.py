@@ -1,7 +1,5 @@
 """Ingest the files that other systems put in DATA_DIR/incoming."""
 
-from __future__ import annotations
-
 import celeriac
 
 from src.celery_app import app

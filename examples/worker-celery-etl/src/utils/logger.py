@@ -1,7 +1,5 @@
 """Logging helpers."""
 
-from __future__ import annotations
-
 import logging
 
 from celery.utils.log import get_task_logger

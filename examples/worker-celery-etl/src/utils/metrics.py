@@ -6,8 +6,6 @@ This module counts nothing itself. Counters inside worker processes are lost whe
 the endpoint includes every run.
 """
 
-from __future__ import annotations
-
 import sys
 import urllib.error
 import urllib.request

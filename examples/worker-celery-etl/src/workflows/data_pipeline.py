@@ -1,7 +1,5 @@
 """Data pipelines built from chains, groups, chords, maps, starmaps and chunks."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from pathlib import Path

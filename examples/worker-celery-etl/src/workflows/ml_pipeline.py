@@ -1,7 +1,5 @@
 """Workflows that train a model, make predictions and tune parameters."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -15,6 +15,7 @@ lazy from django.core.exceptions import ImproperlyConfigured
 lazy from django.utils.connection import ConnectionDoesNotExist
 
 from celeriac.errors import CeleriacError, SendingError
+from celeriac.lazy_names import loaded_names
 from celeriac.message import TaskMessage
 from celeriac.message.codec import UnreadableRecord, decode_record
 from celeriac.pending import PendingCount, PendingState, PendingTask, Revoke, StoredMessage, TaskFilter
@@ -33,6 +34,8 @@ from celeriac.transports.generic import broker_unreachable_error
 lazy from celeriac.publish.outbox.databases import DJANGO
 lazy from celeriac.publish.outbox.sequences import find_quarantined_predecessor
 lazy from celeriac.publish.outbox.store import Outbox
+
+__dir__ = loaded_names(globals())
 
 #: The queue under which the tasks of a damaged record are counted.
 UNKNOWN_QUEUE = "(unreadable)"

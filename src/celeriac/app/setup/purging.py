@@ -11,9 +11,12 @@ from celery import Celery
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
+from celeriac.lazy_names import loaded_names
 from celeriac.message.wire import MessageFilter
 from celeriac.transports.purging import PURGE_OBSERVERS
 lazy from celeriac.worker.revoking import record_messages_as_revoked
+
+__dir__ = loaded_names(globals())
 
 #: How long the calls are hidden from workers. If the purge fails, a worker then revokes them.
 _HIDE_FOR_S = 60

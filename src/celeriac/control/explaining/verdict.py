@@ -7,6 +7,7 @@ import msgspec
 
 from celeriac.control.explaining.results import BackendResult
 from celeriac.flow.ordered.ordering import KeyWait
+from celeriac.lazy_names import loaded_names
 from celeriac.pending import PendingTask
 from celeriac.pending.states import state_word
 from celeriac.redaction import error_line, shell_quote
@@ -15,6 +16,8 @@ from celeriac.units import format_count, format_local_time, format_names, parse_
 lazy from celeriac.control.explaining.delay_reasons import RateReservation
 lazy from celeriac.flow.interventions.overrides import Pause
 lazy from celeriac.records import Letter
+
+__dir__ = loaded_names(globals())
 
 Verdict = Literal[
     "waiting", "delayed", "retrying", "fetched", "running", "succeeded", "failed", "dead", "discarded",

@@ -2,7 +2,6 @@
 
 import sys
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
 from django.apps import AppConfig
@@ -27,9 +26,8 @@ class CeleriacConfig(AppConfig):
                 with the wrong settings.
         """
         checks.register(run_plan_system_check, "celeriac")
-        if find_spec("django.tasks") is not None:
-            # Django 6.0 never imports the module that registers the checks for task backends.
-            import_module("django.tasks.checks")
+        # Django 6.0 never imports the module that registers the checks for task backends.
+        import_module("django.tasks.checks")
         try:
             project_app()
         except CeleriacError:

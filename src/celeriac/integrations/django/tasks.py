@@ -1,24 +1,11 @@
 """Exports `CeleriacBackend` for Django's TASKS setting.
 
-The export is lazy, because Celery's autodiscovery imports this module even if django-tasks is not installed.
+The export is lazy, because Celery's autodiscovery imports this module even if the project has no such tasks.
 """
 
-from typing import Any
+from celeriac.lazy_names import loaded_names
+lazy from celeriac.integrations.django.task_backend import CeleriacBackend
 
-from celeriac.errors import IntegrationError
-from celeriac.origin import install_command
+__dir__ = loaded_names(globals())
 
-
-def __getattr__(name: str) -> Any:
-    if name != "CeleriacBackend":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        from celeriac.integrations.django.task_backend import CeleriacBackend  # noqa: PLC0415
-    except ModuleNotFoundError as error:
-        raise IntegrationError(
-            "WEB-010",
-            f"the backend of Django's tasks needs a package that is not installed: {error.name}.",
-            at="TASKS",
-            fix=install_command("django-tasks"),
-        ) from error
-    return CeleriacBackend
+__all__ = ["CeleriacBackend"]

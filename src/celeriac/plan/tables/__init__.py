@@ -25,7 +25,7 @@ class NoneKeyword(NamedTuple):
     word: str
 
 
-# Marks without fields must not be tuples, which are all equal. Early Python 3.11 caches `Annotated` by equality.
+# Marks without fields must not be tuples, which are all equal.
 class ByteSizeMarker(msgspec.Struct, frozen=True):
     """Marks an integer as a byte count, written as a size such as "512MiB"."""
 

@@ -13,10 +13,13 @@ from celeriac.connections.postgres import LIBPQ_DEFAULTS
 from celeriac.connections.sql import CONNECT_TIMEOUT_S, ForkSafePool, open_engine, reset_pool_after_fork
 from celeriac.connections.sqlite import file_uri
 from celeriac.errors import SendingError
+from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
 from celeriac.plan.brokers import is_postgres_url
 from celeriac.plan.postgres import parse_url
 from celeriac.system.forks import reset_after_fork
+
+__dir__ = loaded_names(globals())
 
 #: The prefix of a URL that specifies a Django database by its alias.
 DJANGO = "django://"

@@ -12,10 +12,13 @@ from weakref import WeakKeyDictionary
 lazy from sqlalchemy import Connection, Engine, event
 lazy from sqlalchemy.orm import Session
 
+from celeriac.lazy_names import loaded_names
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.steps.runs.scopes import SCOPE, Scope
 lazy from celeriac.connections.sql import is_own_connection
 lazy from celeriac.internals.sqlalchemy import is_autocommit
+
+__dir__ = loaded_names(globals())
 
 #: Each returns whether the caller is inside a database transaction. Frameworks add their own.
 TRANSACTION_CHECKS: list[Callable[[], bool]] = [lambda: CURRENT_OUTBOX_BLOCK.get() is not None]

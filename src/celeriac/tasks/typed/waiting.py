@@ -11,9 +11,12 @@ from celery.backends.base import DisabledBackend
 from celery.result import AsyncResult, EagerResult
 
 from celeriac.events import emit
+from celeriac.lazy_names import loaded_names
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.system.threads import run_in_thread
 lazy from celeriac.backends.redis.listener import listener_for
+
+__dir__ = loaded_names(globals())
 
 _FIRST_INTERVAL_S = 0.005
 _MAX_INTERVAL_S = 0.25

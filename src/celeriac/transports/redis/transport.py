@@ -49,7 +49,7 @@ class Transport(LeasingTransport, stock.Transport):
                 "BROKER-035",
                 f"kombu cannot use the installed package redis: {error}.",
                 at=self.at,
-                fix="pip install 'redis>=6.4,<9'",
+                fix="pip install 'redis>=8,<9'",
                 is_permanent=True,
             ) from error
 

@@ -6,7 +6,6 @@ import subprocess
 from contextlib import closing
 from datetime import timedelta
 
-import kombu
 import pytest
 from redis import Connection, CredentialProvider, Redis
 
@@ -43,7 +42,6 @@ def use_all_stores(plan, **settings):
     return app
 
 
-@pytest.mark.skipif(kombu.VERSION < (5, 6), reason="kombu 5.5 has no credential providers")
 @pytest.mark.parametrize("stores", ["default", "same URL", "other database"])
 def test_credential_provider_of_the_broker(protected, tmp_path, stores):
     broker = f"{protected.url}?credential_provider={__name__}:Token"

@@ -1,7 +1,5 @@
 """The Celery application, made from the plan."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 from celeriac import create_app

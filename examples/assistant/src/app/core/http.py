@@ -1,7 +1,5 @@
 """One HTTP client per process, because creating a client takes longer than most requests."""
 
-from __future__ import annotations
-
 import httpx
 
 # A task occupies a worker slot while it waits for a response, so the wait is limited.

@@ -1,7 +1,5 @@
 """The application's database: a shared PostgreSQL server or, in development, a SQLite file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache

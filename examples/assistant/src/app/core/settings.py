@@ -1,7 +1,5 @@
 """The application's data directory and service addresses."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

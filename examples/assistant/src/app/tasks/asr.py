@@ -1,7 +1,5 @@
 """Recognizes telephone keypad tones, as a substitute for speech recognition (ASR)."""
 
-from __future__ import annotations
-
 import wave
 from pathlib import Path
 

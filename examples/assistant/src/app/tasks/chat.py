@@ -1,7 +1,5 @@
 """Answers questions with the model."""
 
-from __future__ import annotations
-
 import json
 import time
 from http import HTTPStatus

@@ -1,7 +1,5 @@
 """Deletes old uploads."""
 
-from __future__ import annotations
-
 import time
 
 import celeriac

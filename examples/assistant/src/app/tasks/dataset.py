@@ -1,7 +1,5 @@
 """Exports a day's questions and answers as a fine-tuning dataset."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time, timedelta
 

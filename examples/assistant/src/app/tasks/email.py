@@ -1,7 +1,5 @@
 """Sends email."""
 
-from __future__ import annotations
-
 import smtplib
 from email.message import EmailMessage
 from typing import Any

@@ -1,7 +1,5 @@
 """Converts documents to vectors for similarity search."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """Renders a sentence as an image card."""
 
-from __future__ import annotations
-
 import colorsys
 import hashlib
 import textwrap

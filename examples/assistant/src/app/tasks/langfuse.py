@@ -1,7 +1,5 @@
 """Exports each question and answer to Langfuse for evaluation."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import celeriac

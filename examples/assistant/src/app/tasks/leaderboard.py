@@ -1,7 +1,5 @@
 """Ranks users by the number of questions they asked."""
 
-from __future__ import annotations
-
 from sqlalchemy import text
 
 import celeriac

@@ -1,7 +1,5 @@
 """Adds frequently asked questions to the list of known questions."""
 
-from __future__ import annotations
-
 from sqlalchemy import text
 
 import celeriac

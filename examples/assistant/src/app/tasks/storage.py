@@ -1,7 +1,5 @@
 """Compressed, content-addressed storage for uploads."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 from pathlib import Path

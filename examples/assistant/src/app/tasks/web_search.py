@@ -1,7 +1,5 @@
 """Queries the search service."""
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 import celeriac

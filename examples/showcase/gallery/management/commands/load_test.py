@@ -1,7 +1,5 @@
 """`manage.py load_test`: send many chains to the running pools, then print `celeriac stats`."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`manage.py render`: send chains of a heavy and a light task, and watch until the pictures are published."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -34,15 +34,11 @@ jobs:
         image: motoserver/moto:5.2.5
         ports: ["5000:5000"]
 {% endif %}
-    strategy:
-      matrix:
-        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: {% raw %}${{ matrix.python }}{% endraw %}
-
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: requirements*.txt
       - run: make check
