@@ -26,7 +26,7 @@ from redis import Redis
 from sqlalchemy import text
 
 from applications.console import relax_timeouts
-from benchmarks.features.console import fetch_page, fill_records, settled_cpu_s
+from benchmarks.features.console import TOKEN, fetch_page, fill_records, settled_cpu_s
 from celeriac.app import create_app
 from celeriac.cli.main import run
 from celeriac.connections.sql import open_connection, open_engine
@@ -179,6 +179,7 @@ def perform(operation: str, folder: Path) -> Counter[str]:
         command, path = ("metrics", "/metrics") if operation == "scrape" else ("console", operation)
         port = free_port()
         arguments = [command, f"--address=127.0.0.1:{port}"]
+        os.environ["CELERIAC_CONSOLE_TOKEN"] = TOKEN
         signal.signal(signal.SIGTERM, lambda *_: None)
         threading.Thread(target=_visit, args=(port, path, work)).start()
     # The doctor reports that no worker is running.

@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import secrets
 import statistics
 import subprocess
 import tempfile
@@ -176,9 +177,14 @@ def _sample_run(number: int, now: float) -> Run:
     )
 
 
+#: Every console that a benchmark starts accepts this.
+TOKEN = secrets.token_hex(16)
+
+
 def fetch_page(address: str) -> bytes:
     """Return what is served at an address."""
-    with urllib.request.urlopen(address, timeout=_TIMEOUT_S) as answer:
+    request = urllib.request.Request(address, headers={"Authorization": f"Bearer {TOKEN}"})
+    with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as answer:
         body: bytes = answer.read()
         return body
 
@@ -228,12 +234,13 @@ def running_site(commands: Sequence[Sequence[str]], log: Path) -> Iterator[tuple
     """Run commands with {port} set to a free port. Once the site responds, yield its address and the processes."""
     port = free_port()
     root = f"http://127.0.0.1:{port}"
+    environ = os.environ | {"CELERIAC_CONSOLE_TOKEN": TOKEN}
     with ExitStack() as stack:
         out = stack.enter_context(log.open("ab"))
         processes = []
         for command in commands:
             words = [word.format(port=port) for word in command]
-            processes.append(psutil.Popen(words, stdout=out, stderr=subprocess.STDOUT))
+            processes.append(psutil.Popen(words, stdout=out, stderr=subprocess.STDOUT, env=environ))
             stack.callback(processes[-1].wait, 30)
             stack.callback(processes[-1].terminate)
         wait_until(lambda: _is_responding(root), log)

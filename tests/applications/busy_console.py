@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import httpx
 
-from applications.console import keep, letter, record
+from applications.console import BEARER, TOKEN, keep, letter, record
 from celeriac.console.pages import SECTIONS
 from celeriac.plan import read_plan
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent
@@ -177,8 +177,8 @@ def busy_console(folder: Path) -> Iterator[BusyConsole]:
     address = f"127.0.0.1:{free_port()}"
     url = f"http://{address}"
     with (
-        closing(Project(folder, plan=PLAN, tasks=TASKS, environ={})) as shop,
-        httpx.Client(base_url=url, headers={"accept": "application/json"}, timeout=90) as api,
+        closing(Project(folder, plan=PLAN, tasks=TASKS, environ={"CELERIAC_CONSOLE_TOKEN": TOKEN})) as shop,
+        httpx.Client(base_url=url, headers={"accept": "application/json", **BEARER}, timeout=90) as api,
     ):
         shop.environ["PYTHONPATH"] += f":{Path(__file__).parents[1]}"
         shop.start_celeriac("recorder")

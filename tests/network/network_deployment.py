@@ -68,6 +68,7 @@ every = "1s"
 
 [console]
 address = "127.0.0.1:{console_port}"
+auth = "tests:console-password"
 
 [sending.outbox]
 database = "sqlite:///{shared}/shop.db"
@@ -194,7 +195,8 @@ class Deployment:
 
     def _is_console_showing_queues(self) -> bool:
         address = f"http://127.0.0.1:{self.console_port}/queues"
-        request = urllib.request.Request(address, headers={"Accept": "application/json"})
+        headers = {"Accept": "application/json", "Authorization": "Bearer console-password"}
+        request = urllib.request.Request(address, headers=headers)
         try:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
                 request, timeout=30

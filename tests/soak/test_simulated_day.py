@@ -19,6 +19,7 @@ import pytest
 from fast_clock import FastClock
 
 import celeriac
+from applications.console import BEARER, TOKEN
 from celeriac.console.menu import ENTRIES
 from celeriac.plan import read_plan
 from celeriac.records import RunStore
@@ -107,6 +108,7 @@ class Day:
         self.receiver = stack.enter_context(running_http_receiver())
         shop = project(plan=PLAN.format(broker=redis.url, port=self.receiver.port))
         self.clock = clock = stack.enter_context(closing(FastClock(shop)))
+        shop.environ["CELERIAC_CONSOLE_TOKEN"] = TOKEN
         address = f"127.0.0.1:{free_port()}"
         running = {"recorder": clock.start("recorder")}
         clock.start("worker", "web").wait_for_log("ready")
@@ -119,7 +121,9 @@ class Day:
         plan = read_plan(shop.folder, environ={})
         self._app = stack.enter_context(celeriac.create_app(plan))
         self._runs = stack.enter_context(closing(RunStore(plan.state, plan.folder)))
-        self._browser = stack.enter_context(httpx.Client(base_url=f"http://{address}", timeout=60))
+        self._browser = stack.enter_context(
+            httpx.Client(base_url=f"http://{address}", headers=BEARER, timeout=60)
+        )
         self._chance = random.Random(0)
 
     def count_checks(self) -> int:

@@ -1,15 +1,15 @@
-"""Authentication by the plan's passwords and sessions, and each user's permissions."""
+"""Authentication by the plan's passwords, by sessions or by the owner's token, and each user's permissions."""
 
 import base64
 import binascii
 import hmac
-import ipaddress
 import time
 from collections.abc import Callable, Collection, Mapping, MutableMapping
 from typing import Any
 
 from celeriac.control.acting import ROLES, VERBS, Actor, Via, operating_system_user
 from celeriac.plan import Console
+from celeriac.plan.tables.observing import parse_users
 
 Scope = MutableMapping[str, Any]
 #: Returns the user of an ASGI request, or None to deny access.
@@ -19,19 +19,15 @@ SESSION_USER = "account"
 #: The session key of the domain that the user's account belongs to, according to the provider.
 SESSION_DOMAIN = "domain"
 
-_PROXY_HEADERS = frozenset(
-    {b"forwarded", b"via", b"x-real-ip", b"x-original-forwarded-for", b"cf-connecting-ip"}
-)
-
 
 class UserAuthenticator:
-    """The users that `[console]` defines."""
+    """The users that `[console]` defines. If there are none, `token` identifies the user who started the console."""
 
-    def __init__(self, console: Console) -> None:
-        pairs = (entry.partition(":") for entry in console.auth.split(",") if entry)
-        self._passwords = {name: password for name, _, password in pairs}
+    def __init__(self, console: Console, token: str | None) -> None:
+        self._passwords = dict(parse_users(console.auth))
+        self._token = token
         self._console = console
-        self._local_user = operating_system_user()
+        self._owner = operating_system_user()
         self.uses_oidc = console.oidc is not None and bool(console.oidc.issuer)
 
     @property
@@ -39,10 +35,14 @@ class UserAuthenticator:
         """Whether passwords or single sign-on are configured."""
         return self.uses_oidc or bool(self._passwords)
 
+    def find_owner(self, token: str, via: Via) -> Actor | None:
+        """Return the user who started the console, with full access, if this is their token."""
+        if self._token and not self.requires_login and _constant_time_equal(token, self._token):
+            return Actor(self._owner, via)
+        return None
+
     def authenticate(self, scope: Scope, authorization: str) -> Actor | None:
-        """Return the user of a request. If no login is configured, a direct local request has full access."""
-        if not self.requires_login:
-            return Actor(self._local_user, "console") if is_local_request(scope) else None
+        """Return the user of a request's session or Authorization header."""
         if self.uses_oidc and not authorization:
             name, expires_at, groups = scope["session"].get(SESSION_USER) or ("", 0, ())
             if time.time() >= expires_at:
@@ -67,7 +67,9 @@ class UserAuthenticator:
                     for name, password in self._passwords.items()
                     if _constant_time_equal(credentials, password)
                 ]
-                return self._user_with_role_permissions(names[0], "api") if names else None
+                if names:
+                    return self._user_with_role_permissions(names[0], "api")
+                return self.find_owner(credentials, "api")
         return None
 
     def _user_with_role_permissions(self, name: str, via: Via) -> Actor:
@@ -104,20 +106,6 @@ def authorize_oidc_user(console: Console, name: str, groups: Collection[str], do
         if matches:
             return Actor(user, "console", ROLES["viewer"])
     return None
-
-
-def is_local_request(scope: Scope) -> bool:
-    """Return whether a request comes directly from this host, and not through a proxy that runs on it."""
-    if any(name in _PROXY_HEADERS or name.startswith(b"x-forwarded-") for name, _ in scope["headers"]):
-        return False
-    client = scope.get("client")
-    if not client:  # a Unix socket
-        return True
-    try:
-        address = ipaddress.ip_address(client[0])
-    except ValueError:
-        return False
-    return bool((getattr(address, "ipv4_mapped", None) or address).is_loopback)
 
 
 def _permissions_from_roles_and_actions(grant: str) -> frozenset[str]:

@@ -122,9 +122,7 @@ def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
     if unit.kind == "notifier":
         return "[alerts]: records and reports incidents."
     if unit.kind == "console":
-        return (
-            "[console] needs auth or oidc, because requests to a published port do not come from localhost."
-        )
+        return "[console] needs auth or oidc, or it admits only the token in its log."
     if unit.pool is None:
         return (
             f"[{unit.kind}]"

@@ -241,7 +241,7 @@ def _variable_lines(plan: Plan, variable: Variable) -> tuple[str, str]:
     if set(variable.at) & set(_flower_auth_plan_keys(plan)):
         usage += " (user:password; Flower does not listen on a network without it)"
     if "[console].auth" in variable.at:
-        usage += " (user:password; the console refuses requests from outside its container without it)"
+        usage += " (user:password; without it, the console admits only the token in its log)"
     if variable.required:
         return f"# {usage}; required", f"{name}="
     if "[metrics].auth" in variable.at and _has_autoscaled_pools(plan):

@@ -8,7 +8,7 @@ from typing import Any
 import httpx
 import pytest
 
-from servers.redis_server import free_port
+from applications.console import BEARER, start_console
 from servers.sqs_server import REGION
 from support.project import Project
 from support.waiting import eventually
@@ -109,10 +109,8 @@ def operator(request: pytest.FixtureRequest, project: Callable[..., Project]) ->
         environ["AWS_DEFAULT_REGION"] = REGION
     shop = project(plan=plan, tasks=TASKS, environ=environ)
     shop.write("ran.txt", "")
-    port = free_port()
     shop.start_celeriac("recorder")
-    shop.start_celeriac("console", "--address", f"127.0.0.1:{port}").wait_for_log("console: ")
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as client:
+    with httpx.Client(base_url=start_console(shop), headers=BEARER, timeout=60) as client:
         yield Operator(shop, client)
 
 

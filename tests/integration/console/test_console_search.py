@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from servers.redis_server import free_port
+from applications.console import TOKEN, start_console
 from support.waiting import eventually
 
 PLAN = """\
@@ -108,20 +108,20 @@ CASES = {
 
 @pytest.mark.full
 def test_every_case_is_found_and_explained(project, browser):
-    shop, port = project(plan=PLAN, tasks=TASKS), free_port()
+    shop = project(plan=PLAN, tasks=TASKS)
     assert shop.celeriac("pause", "task:held").returncode == 0
     shop.start_celeriac("recorder")
     shop.start_celeriac("worker", "web")
-    shop.start_celeriac("console", "--address", f"127.0.0.1:{port}").wait_for_log("console: ")
+    url = start_console(shop)
     sender = shop.run(sys.executable, "-c", SEND, within=180)
     assert sender.returncode == 0, sender.stderr
     ids = json.loads(sender.stdout)
     shop.celeriac("cancel", ids["revoked"])
     browser.forgive("503")
-    page = browser.open(f"http://127.0.0.1:{port}/tasks")
+    page = browser.open(f"{url}/tasks?login={TOKEN}")
 
     def search(text):
-        page.goto(f"http://127.0.0.1:{port}/tasks")
+        page.goto(f"{url}/tasks")
         page.get_by_role("main").get_by_label("Search tasks").fill(text)
         page.keyboard.press("Enter")
         page.wait_for_url(re.compile("search="))

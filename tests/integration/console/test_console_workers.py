@@ -7,7 +7,7 @@ import sys
 import httpx
 import pytest
 
-from servers.redis_server import free_port
+from applications.console import BEARER, start_console
 from support.waiting import eventually
 
 PLAN = """\
@@ -70,12 +70,9 @@ def fail(number):
 """
 
 
-def start_console(shop, *options):
-    port = free_port()
-    shop.start_celeriac("console", "--address", f"127.0.0.1:{port}", *options).wait_for_log("console: ")
-    return httpx.Client(
-        base_url=f"http://127.0.0.1:{port}", headers={"accept": "application/json"}, timeout=60
-    )
+def open_console(shop, *options):
+    headers = {"accept": "application/json", **BEARER}
+    return httpx.Client(base_url=start_console(shop, *options), headers=headers, timeout=60)
 
 
 def wait_for(client, path, select):
@@ -98,7 +95,7 @@ def act(client, path, **fields):
 def test_worker_list_shows_slots_memory_and_draining(project):
     shop = project(plan=PLAN.replace('"prefork"', '"threads"'), tasks=TASKS)
     worker = shop.start_celeriac("worker", "web")
-    with start_console(shop) as client:
+    with open_console(shop) as client:
         assert shop.celeriac("send", "shop.hold").returncode == 0
         (row,) = wait_for(
             client,
@@ -120,7 +117,7 @@ def test_results_logs_workflows_usage_and_worker_controls(project):
     shop = project(plan=PLAN, tasks=TASKS)
     shop.start_celeriac("recorder")
     worker = shop.start_celeriac("worker", "web")
-    with start_console(shop) as client:
+    with open_console(shop) as client:
         name = wait_for(client, "/workers", lambda page: page["workers"])[0]["name"]
         # The recorder misses events until it has subscribed.
         eventually(
@@ -186,7 +183,7 @@ def test_observe_mode_enables_events_records_history_and_groups_failures(project
     shop.write("stock.py", STOCK_APP.format(broker=redis_server.url))
     celery = (sys.executable, "-m", "celery", "-A", "stock")
     shop.start(*celery, "worker", "-P", "threads", "-l", "info", "--without-mingle").wait_for_log("ready.")
-    with start_console(shop, "--broker", redis_server.url) as client:
+    with open_console(shop, "--broker", redis_server.url) as client:
         eventually(
             lambda: "Enable task events" in client.get("/tasks", headers={"accept": "text/html"}).text,
             every=0.5,

@@ -5,7 +5,7 @@ import sys
 import httpx
 import pytest
 
-from servers.redis_server import free_port
+from applications.console import BEARER, start_console
 from support.waiting import eventually
 
 PLAN = """\
@@ -78,12 +78,10 @@ def shop(project, request):
             "[queues.default]", f'broker = "{server.url}"\nresults = "{server.url}"\n[queues.default]'
         )
     shop = project(plan=plan, tasks=TASKS)
-    port = free_port()
     shop.start_celeriac("recorder")
     shop.start_celeriac("worker", "web")
-    shop.start_celeriac("console", "--address", f"127.0.0.1:{port}").wait_for_log("console: ")
-    headers = {"accept": "application/json"}
-    with httpx.Client(base_url=f"http://127.0.0.1:{port}", headers=headers, timeout=60) as shop.client:
+    headers = {"accept": "application/json", **BEARER}
+    with httpx.Client(base_url=start_console(shop), headers=headers, timeout=60) as shop.client:
         # The recorder misses events until it has subscribed.
         eventually(
             lambda: (

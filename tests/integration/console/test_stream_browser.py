@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from applications.console import TOKEN, start_console
 from servers.redis_server import free_port
 from support.waiting import eventually
 
@@ -104,9 +105,9 @@ def test_stream_survives_a_killed_worker(project, browser, request, tmp_path, st
         broker = request.getfixturevalue("postgres_url")
     shop = project(plan=PLAN.format(broker=broker, executor=executor), tasks=TASKS)
     shop.write("allowed", "")
-    address, port = f"127.0.0.1:{free_port()}", free_port()
+    port = free_port()
     worker = shop.start_celeriac("worker", "web")
-    shop.start_celeriac("console", "--address", address).wait_for_log(f"console: http://{address}")
+    url = start_console(shop)
     shop.start(sys.executable, str(shop.write("shop_site.py", SITE)), str(port)).wait_for_log(
         "Uvicorn running"
     )
@@ -114,7 +115,7 @@ def test_stream_survives_a_killed_worker(project, browser, request, tmp_path, st
     # The console has its real time limits, and Chromium reports the final status 204 as an aborted request.
     browser.forgive("503|ERR_ABORTED")
     console, site = browser.open(), browser.open()
-    console.goto(f"http://{address}/tasks/{task_id}")
+    console.goto(f"{url}/tasks/{task_id}?login={TOKEN}")
     site.goto(f"http://127.0.0.1:{port}/")
     site.evaluate(FOLLOW, task_id)
 

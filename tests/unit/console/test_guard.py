@@ -1,8 +1,10 @@
 """The guard: who is answered, by which name, and what the pages of other sites can do."""
 
 import pytest
+from starlette.testclient import TestClient
 
-from applications.console import keep, letter, made_in
+from applications.console import BEARER, TOKEN, app_of, keep, letter, made_in
+from celeriac.console.application import build_application
 from celeriac.control.acting import Actor
 from celeriac.plan import Console
 from celeriac.records import AuditLog
@@ -19,15 +21,43 @@ def console(tmp_path, client_of):
     return make
 
 
-def test_without_users_only_local_requests_with_local_host_names_are_accepted(console):
-    assert console().get("/failures").status_code == 200
-    assert console(client="::1").get("/failures").status_code == 200
-    assert console(client="192.0.2.7").get("/failures").status_code == 403
-    stranger = console(host="evil.example:5580").get("/failures")
-    assert stranger.status_code == 421
-    assert "[console].hosts" in stranger.text
-    told = console(client="192.0.2.7").get("/failures", headers={"accept": "application/json"}).json()
-    assert told["error"]["code"] == "CONSOLE-029"
+@pytest.fixture
+def visitor(tmp_path):
+    """A local client of a console that has a token and no users."""
+    plan = made_in(tmp_path)
+    application = build_application(plan, lambda: app_of(plan), None, token=TOKEN)
+    with TestClient(application, base_url="http://127.0.0.1:5580", client=("127.0.0.1", 1)) as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("query", "headers"),
+    [
+        ("", {}),
+        ("?login=", {}),
+        ("?login=wrong", {}),
+        ("", {"authorization": "Bearer "}),
+        ("", {"cookie": "celeriac_token_5580=wrong"}),
+    ],
+)
+def test_local_visitor_without_the_token_is_refused(visitor, query, headers):
+    assert visitor.get(f"/audit{query}", headers=headers).status_code == 403
+    refusal = visitor.post(f"/queues/low/pause{query}", json={}, headers=headers)
+    assert refusal.json()["error"]["code"] == "CONSOLE-029"
+
+
+def test_token_signs_a_browser_in_and_leaves_the_address(visitor):
+    assert visitor.post("/queues/low/pause", json={}, headers=BEARER).status_code == 200
+    page = visitor.get(f"/audit?limit=5&login={TOKEN}")
+    assert (page.status_code, str(page.url)) == (200, "http://127.0.0.1:5580/audit?limit=5")
+    assert visitor.post("/queues/low/resume", json={}).status_code == 200
+
+
+def test_token_gives_no_access_once_the_plan_has_users(tmp_path):
+    plan = made_in(tmp_path, console=Console(auth="ann:geheim-1, bo:geheim-2"))
+    with TestClient(build_application(plan, lambda: app_of(plan), None, token=TOKEN)) as client:
+        assert client.get(f"/audit?login={TOKEN}", headers=BEARER).status_code == 401
+        assert client.get("/audit", auth=("bo", "geheim-2")).status_code == 200
 
 
 def test_users_authenticate_by_password_or_token(console):
@@ -97,16 +127,6 @@ def test_host_application_identifies_the_user(console):
     assert asked.get("/failures").status_code == 200
     keep(asked.plan, letter(1))
     assert asked.post("/tasks/task-0001/discard", json={}).status_code == 403
-
-
-@pytest.mark.parametrize("header", ["x-forwarded-for", "x-forwarded-proto", "forwarded", "x-real-ip", "via"])
-def test_a_proxied_request_needs_authentication(console, header):
-    response = console().post("/queues/low/purge", json={}, headers={header: "192.0.2.7"})
-    assert (response.status_code, response.json()["error"]["code"]) == (403, "CONSOLE-029")
-    with_login = console(Console(auth=AUTH)).get(
-        "/audit", auth=("ann", "geheim-1"), headers={header: "192.0.2.7"}
-    )
-    assert with_login.status_code == 200
 
 
 def test_a_proxy_that_rewrites_the_host_header_does_not_break_forms(console):

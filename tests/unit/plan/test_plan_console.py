@@ -32,6 +32,8 @@ def test_a_console_that_works_has_no_problem():
     ("console", "code", "at"),
     [
         ({"address": "here"}, "PLAN-200", "console.address"),
+        ({"auth": "ann:geheim,bo:geheim"}, "PLAN-980", "console.auth"),
+        ({"auth": "ann:geheim-1, ann:geheim-2"}, "PLAN-980", "console.auth"),
         ({"address": "0.0.0.0:5580"}, "PLAN-201", "console.address"),
         ({"address": "0.0.0.0:5580", "oidc": Oidc()}, "PLAN-201", "console.address"),
         ({"oidc": Oidc(**{**PROVIDER, "allow": ()})}, "PLAN-248", "console.oidc"),

@@ -20,6 +20,7 @@ from celeriac.errors import MetricsError
 from celeriac.observe.heartbeat import summarize_health
 from celeriac.observe.metrics.exposition import LiveMetricSources
 from celeriac.observe.metrics.scaling import PoolSizeCalculator
+from celeriac.plan.tables.observing import parse_users
 
 #: The content type, status and body of a response.
 HttpResponse = tuple[str, HTTPStatus, bytes]
@@ -61,9 +62,8 @@ class MetricsAndHealthEndpoints:
         self._sources = sources
         self._scaling = scaling
         self._accepted_authorizations = [
-            f"Basic {base64.b64encode(credential.encode()).decode()}"
-            for credential in auth.split(",")
-            if credential
+            f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
+            for name, password in parse_users(auth)
         ]
         # Also accept the raw value as a bearer token, for an autoscaler that passes on the variable without parsing
         # it.

@@ -63,12 +63,12 @@ class Oidc(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class Console(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The web console. Without this table, `celeriac up` serves it on localhost, and only when run in a terminal.
 
-    address: The host and port to listen on. Access from other hosts requires authentication.
+    address: The host and port to listen on.
     auth: One or more "user:password" pairs, separated by commas. API clients can send the password as a bearer token.
-        Without authentication, only local connections are accepted.
+        Without users, only the address that the console prints gives access.
     roles: Each user's role ("viewer", "operator" or "admin") or actions, or both, such as "operator, reveal".
         Unlisted users have read-only access. If empty, users in `auth` have full access.
-    hosts: The accepted host names, such as "console.example.com". If empty and `auth` is set, any name is accepted.
+    hosts: The accepted host names, such as "console.example.com". If empty, any name is accepted.
     oidc: Single sign-on settings. With these, `auth` is needed only for API clients.
     url_prefix: The path under which a proxy serves the console, such as "/ops".
     """
@@ -188,3 +188,9 @@ class Logs(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     format: LogFormat = "human"
     level: LogLevel = "INFO"
     files: dict[str, LogFile] = {}
+
+
+def parse_users(auth: str) -> list[tuple[str, str]]:
+    """Return the names and the passwords in an `auth` value. A space after a comma is no part of a name."""
+    pairs = (entry.partition(":") for entry in auth.split(",") if entry)
+    return [(name.strip(), password) for name, _, password in pairs]
