@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster"])]
 POLICIES = {
     "import": Policy(key="value", concurrency=1),
     "save": Policy(batch=Batch(size=10, wait=timedelta(hours=1))),
-    "sync": Policy(key="value", unique=Unique(on_conflict="again")),
+    "sync": Policy(key="value", unique=Unique(on_conflict="again", key="value")),
     "paused": Policy(concurrency=5),
 }
 BLOCKED = {"concurrency": 2, "batch": 2, "duplicate": 1, "pause": 1, "event": 1, "dependency": 1}

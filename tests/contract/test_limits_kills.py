@@ -45,7 +45,7 @@ concurrency = 1
 
 [tasks."shop.sync"]
 key = "account"
-unique = {{}}
+unique = {{ key = "account" }}
 """
 
 TASKS = """\

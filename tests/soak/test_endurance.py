@@ -52,9 +52,9 @@ concurrency = 1
 
 [tasks]
 "endure.limited" = {{ concurrency = 1, key = "key" }}
-"endure.unique" = {{ unique = {{ until = "done" }}, key = "key" }}
+"endure.unique" = {{ unique = {{ key = "key", until = "done" }}, key = "key" }}
 "endure.rated" = {{ rate = "10/s", key = "key" }}
-"endure.debounced" = {{ debounce = {{ quiet = "100ms" }}, key = "key" }}
+"endure.debounced" = {{ debounce = {{ key = "key", quiet = "100ms" }}, key = "key" }}
 "endure.batched" = {{ batch = {{ size = 2 }} }}
 
 [letters]

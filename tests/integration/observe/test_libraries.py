@@ -31,8 +31,8 @@ store = "payloads"
 over = "100KiB"
 [tasks]
 "shop.limited" = {{ concurrency = 1 }}
-"shop.debounced" = {{ key = "value.account", debounce = {{ quiet = "100ms" }} }}
-"shop.replaced" = {{ key = "value.account", unique = {{ on_conflict = "replace" }} }}
+"shop.debounced" = {{ key = "value.account", debounce = {{ key = "value.account", quiet = "100ms" }} }}
+"shop.replaced" = {{ key = "value.account", unique = {{ key = "value.account", on_conflict = "replace" }} }}
 "shop.batched" = {{ batch = {{ size = 3, wait = "1h" }} }}
 "shop.retried" = {{ retry = {{ backoff = "10ms", on = ["builtins.ConnectionError"] }} }}
 "shop.singleton*" = {{ retry = {{ backoff = "10ms" }} }}

@@ -29,9 +29,9 @@ STORE_DOWN = (
 )
 BROKER_DOWN = (retrying, "publish_batch", OperationalError("the broker is down"))
 POLICIES = {
-    "again": Policy(key="key", unique=Unique(on_conflict="again")),
-    "replace": Policy(key="key", unique=Unique(on_conflict="replace")),
-    "debounce": Policy(key="key", debounce=Debounce(quiet=timedelta(milliseconds=20))),
+    "again": Policy(key="key", unique=Unique(on_conflict="again", key="key")),
+    "replace": Policy(key="key", unique=Unique(on_conflict="replace", key="key")),
+    "debounce": Policy(key="key", debounce=Debounce(quiet=timedelta(milliseconds=20), key="key")),
 }
 
 

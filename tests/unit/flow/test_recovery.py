@@ -32,8 +32,8 @@ STORE_FULL = CoordinationUnavailable("COORD-003", "out of memory")
 STORE_FULL.is_store_full = True
 RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
 ONE_AT_A_TIME = Policy(concurrency=1)
-UNIQUE = Policy(key="key", unique=Unique())
-AGAIN = Policy(key="key", unique=Unique(on_conflict="again"))
+UNIQUE = Policy(key="key", unique=Unique(key="key"))
+AGAIN = Policy(key="key", unique=Unique(on_conflict="again", key="key"))
 SkipMinutes = Callable[[Shop, float], None]
 
 
@@ -158,7 +158,7 @@ def test_a_task_whose_permit_cannot_be_acquired_waits_for_the_store(
 def test_an_older_call_does_not_run_for_a_day_after_a_newer_one(
     make_shop: MakeShop, skip_minutes: SkipMinutes, on_conflict: str
 ) -> None:
-    shop = make_shop(Policy(key="key", unique=Unique(on_conflict=on_conflict)))
+    shop = make_shop(Policy(key="key", unique=Unique(on_conflict=on_conflict, key="key")))
     # The outage keeps the newer call from being merged with this one.
     with failing(UniquenessClaimStore, "request_claim", OUTAGE):
         older = shop.a.apply_async(("older",), countdown=23 * 3600)
@@ -277,7 +277,7 @@ def test_a_held_call_runs_after_the_plan_has_changed_to_end_claims_at_the_start(
     before = make_shop(AGAIN)
     before.a.delay("first")
     before.a.delay("held")
-    assert make_shop(Policy(key="key", unique=Unique(until="start"))).work() == ["first", "held"]
+    assert make_shop(Policy(key="key", unique=Unique(until="start", key="key"))).work() == ["first", "held"]
 
 
 @pytest.mark.parametrize("policy", [ONE_AT_A_TIME, AGAIN], ids=["reservation", "claim"])
@@ -330,7 +330,7 @@ def test_the_next_task_runs_although_an_expired_one_could_not_cancel_its_reserva
 def test_an_expired_message_does_not_revoke_a_replacement_that_cannot_be_looked_up(
     make_shop: MakeShop, skip_minutes: SkipMinutes
 ) -> None:
-    shop = make_shop(Policy(key="key", unique=Unique(on_conflict="replace")))
+    shop = make_shop(Policy(key="key", unique=Unique(on_conflict="replace", key="key")))
     shop.a.apply_async(("expired",), expires=600)
     replacement = shop.a.delay("replacement")
     skip_minutes(shop, 11)
