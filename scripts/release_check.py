@@ -18,11 +18,12 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = ROOT / "build" / "release-check"
+PYTHON = ".venv/bin/python"
 
 RELEASED = "tests/released"
 UPGRADES = "tests/acceptance/test_rolling_upgrade.py"
 COMBINATION = "tests/combination"
-#: The table of calls on the other brokers is part of the combination stage. `make previous-release` runs this part.
+#: The table of calls on the other brokers is part of the combination stage. The stage "previous-release" runs this part.
 EARLIER_TABLES = f"{COMBINATION}/test_calls_table.py::test_earlier_release_differs_only_in_the_recorded_cells"
 FAULTS = (
     "tests/soak/test_worker_kills.py",
@@ -41,10 +42,10 @@ def pytest_command(target: str, *arguments: str) -> str:
 
 #: The shell command of each stage. The stages that are most likely to prevent a release come first.
 STAGES = {
-    "container": pytest_command("containers", "-k test_etl_example_runs_a_task"),
-    "package": "make package docs check-macos",
+    "container": f"CELERIAC_TEST_ENGINE=podman {PYTHON} -m pytest --timeout 1800 tests/containers -k etl_example_runs_a_task",
+    "package": f"make package docs && {PYTHON} -m mypy --platform darwin --cache-dir .mypy_cache/darwin",
     "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
-    "released": pytest_command("test", "--full", RELEASED),
+    "released": pytest_command("test-integration", "--full", RELEASED),
     "combination": pytest_command(
         "test-integration", "--omitted", f"--deselect={EARLIER_TABLES}", COMBINATION
     ),
@@ -52,11 +53,10 @@ STAGES = {
     "faults": pytest_command("test-integration", "--full", *FAULTS),
     "recipes": pytest_command("soak", "tests/soak/test_recipes.py"),
     "omitted-long": pytest_command("test-integration", *OMITTED, "--variants=1"),
-    "previous-release": pytest_command("previous-release"),
-    "omitted-applications": pytest_command("applications", "--omitted", "--variants=1"),
+    "previous-release": f"PYTHONPATH=tests {PYTHON} -m released.compare -n 3 --dist worksteal --timeout 900",
     "omitted-examples": pytest_command("examples JOBS=3", "--omitted", "--variants=1"),
-    "libraries": pytest_command("libraries"),
-    "versions": "make versions",
+    "libraries": "scripts/test-libraries",
+    "versions": " && ".join(f"scripts/test-versions {name}" for name in ("oldest", "newest", "postgres")),
     "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
     "search": "make soak MINUTES=30",
 }

@@ -14,7 +14,7 @@ SLOW_SERVERS = ("rabbitmq", "sqs", "cluster")
 def add_options(parser: pytest.Parser) -> None:
     parser.addoption(
         "--stage",
-        choices=("quick", "long", "applications"),
+        choices=("quick", "long"),
         help="run only this part, unless paths are given",
     )
     parser.addoption(
@@ -68,9 +68,7 @@ def runs_on(item: pytest.Item, servers: Iterable[str]) -> bool:
 
 
 def stage_of(item: pytest.Item) -> str:
-    """Return "quick" for a test of `make test`, "long" for one of `make test-integration`, or "applications"."""
-    if item.get_closest_marker("application"):
-        return "applications"
+    """Return "quick" for a test of `make test`, or "long" for one of `make test-integration`."""
     if item.get_closest_marker("slow"):
         return "long"
     if item.nodeid.startswith(("tests/unit/", "tests/released/")):

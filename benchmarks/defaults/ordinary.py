@@ -11,7 +11,7 @@ from benchmarks.harness.processes import cpu_time_s, process_tree
 from support.request_counts import counting_redis_requests
 
 SYSTEMS = tuple(
-    system for system in systems.SYSTEMS if system.key in ("redis", "limit", "5.6", "celery", "dramatiq")
+    system for system in systems.SYSTEMS if system.key in ("redis", "limit", "celery", "dramatiq")
 )
 WAIT_S, INTERVAL_S = 0.06, 0.1
 WARM_UP_TASKS, TASKS = 10, 100

@@ -48,7 +48,6 @@ class DefaultConfigSystem:
         plan: The text of celeriac.toml. It is empty for other task queues.
         server: The broker's server, if that is not Redis.
         variables: Additional environment variables.
-        packages: A directory beside the environment, whose packages replace the environment's.
         source: The `src` directory of another release of Celeriac, which replaces this checkout's.
         share: The share of each workload's units that the system runs. A slow system runs fewer, so that all
             measurements take a similar time.
@@ -64,7 +63,6 @@ class DefaultConfigSystem:
     plan: str = ""
     server: ServerKind | None = None
     variables: Mapping[str, str] = field(default_factory=dict)
-    packages: str = ""
     source: Path | None = None
     share: float = 1.0
     can_lose_tasks: bool = False
@@ -114,9 +112,6 @@ SYSTEMS = (
     ),
     DefaultConfigSystem(
         "limit", "Celeriac on Redis, with a per-task concurrency limit", plan=_SERVER_PLAN + _LIMIT, share=0.4
-    ),
-    DefaultConfigSystem(
-        "5.6", "Celeriac on Redis, with Celery 5.6", plan=_SERVER_PLAN, packages="celery-5.6", share=0.6
     ),
     STOCK,
     DefaultConfigSystem(
@@ -195,11 +190,6 @@ def prepared_system(system: DefaultConfigSystem, servers: SharedServers, **varia
                 **variables,
             }
         )
-        if system.packages:
-            packages = Path(sys.prefix).with_name(system.packages)
-            if not packages.is_dir():
-                raise RuntimeError(f"{packages} is missing. `make bench` installs it.")
-            environ["PYTHONPATH"] += os.pathsep + str(packages)
         if system.source:
             environ["PYTHONPATH"] = f"{system.source}{os.pathsep}{environ['PYTHONPATH']}"
         yield Setup(directory, environ, server_pids)

@@ -1,1 +1,1 @@
-"""Mutation testing of the send and run paths. `make mutants` runs it."""
+"""Mutation testing of the send and run paths."""

@@ -12,8 +12,6 @@ from servers.redis_server import RedisServer
 from support.project import Project
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 NEXT = re.compile(r"Next: (?:cd (?P<folder>\S+), then )?celeriac check, then celeriac up")
 SHARED = "from celery import shared_task\n\n\n@shared_task\ndef total(a, b):\n    return a + b\n"
 DJANGO_APP = """\

@@ -14,8 +14,6 @@ from support.diagnosis import assert_no_problem
 from support.project import Project, Running
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 APP = """\
 from celery import Celery
 

@@ -9,8 +9,6 @@ import pytest
 from support.project import Project, Running
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 PLAN = """\
 [celeriac]
 name = "site"

@@ -1,4 +1,4 @@
-"""The engine and the deployments of `make containers`."""
+"""The engine and the deployments of the tests in containers."""
 
 import os
 import sys
@@ -12,7 +12,7 @@ from containers.stack import Stack
 
 ROOT = Path(__file__).resolve().parents[2]
 ENGINE = os.environ.get("CELERIAC_TEST_ENGINE")
-# These tests take minutes each, so only `make containers` collects them.
+# These tests take minutes each, so they are collected only if an engine is named.
 collect_ignore_glob = [] if ENGINE else ["test_*.py"]
 
 
@@ -25,7 +25,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Docker, P
     if ENGINE != "podman":
         pytest.exit(f'there is no engine "{ENGINE}". fix: use ENGINE=podman or ENGINE=docker', 2)
     if os.geteuid() or not Path("/etc/debian_version").exists():
-        pytest.exit("the private Podman needs root on Debian. fix: run `make containers ENGINE=docker`", 2)
+        pytest.exit("the private Podman needs root on Debian. fix: set CELERIAC_TEST_ENGINE=docker", 2)
     cache = ROOT / "build/containers"
     with private_podman(cache.resolve()) as started:
         yield started

@@ -26,7 +26,7 @@ from support.waiting import eventually
 
 #: The default lease of a worker.
 LEASE_S = 10
-#: How long the test waits for anything. The promise of 30 s is measured, and `make timing` and the soak enforce it.
+#: How long the test waits for anything. The promise of 30 s is measured, and `--timing` and the soak enforce it.
 PATIENCE_S = 150
 KINDS_OF_CALL = ("plain", "awaited", "delayed", "limited", "resumable", "streamed", "outbox")
 COMMANDS = {

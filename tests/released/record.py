@@ -1,6 +1,6 @@
 """Record the names and the stored data of the current commit, as fixtures for all later versions.
 
-    make record-release [ARGS=VERSION]
+    PYTHONPATH=tests .venv/bin/python -m released.record [VERSION]
 
 First add any new kind of stored data to shop/fill.py.
 """

@@ -17,7 +17,7 @@ from servers.redis_server import free_port
 from support.project import SOURCE, Project
 from support.waiting import eventually
 
-#: The directory with etcd, kube-apiserver, kubectl and helm. `make cluster` installs them and sets this.
+#: The directory with etcd, kube-apiserver, kubectl and helm. `scripts/test-versions cluster` sets this.
 PROGRAMS_VARIABLE = "CELERIAC_TEST_KUBERNETES"
 #: KEDA's own CRDs, as a file or a directory. Without them, the CRDs are made from Celeriac's schemas.
 KEDA_VARIABLE = "CELERIAC_TEST_KEDA_CRDS"
@@ -62,7 +62,7 @@ class ApiServer:
 def running_api_server(folder: Path) -> Iterator[ApiServer]:
     """Start the servers, and install the CRDs of KEDA and of the Prometheus operator."""
     if PROGRAMS_VARIABLE not in os.environ:
-        pytest.skip("`make cluster` runs this test")
+        pytest.skip("`scripts/test-versions cluster` runs this test")
     programs = Path(os.environ[PROGRAMS_VARIABLE])
     etcd, peers, port, token = (
         f"http://127.0.0.1:{free_port()}",

@@ -10,7 +10,7 @@ from celery.result import GroupResult
 
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 WITHIN_S = 60.0
 

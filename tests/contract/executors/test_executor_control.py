@@ -9,7 +9,7 @@ from celery.exceptions import TaskRevokedError
 
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 WITHIN_S = 60.0
 

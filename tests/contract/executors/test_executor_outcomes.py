@@ -11,7 +11,7 @@ from celery.result import ResultSet, result_from_tuple
 from celeriac.fast_paths.source_digests import slow_path_names
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 WITHIN_S = 60.0
 

@@ -1,4 +1,4 @@
-"""The manifests and charts on a real Kubernetes API server. `make cluster` runs these tests."""
+"""The manifests and charts on a real Kubernetes API server. `scripts/test-versions cluster` runs these tests."""
 
 import json
 import re

@@ -103,7 +103,7 @@ class Walk:
                 known_command(words[at:])
                 break
             if word.startswith("--"):
-                # Debian 12 has Compose 1, which lacks --wait. `make containers` runs that step.
+                # Debian 12 has Compose 1, which lacks --wait. tests/containers runs that step.
                 assert word in told or word == "--wait", line
             else:
                 assert word.partition("=")[0] in services, line

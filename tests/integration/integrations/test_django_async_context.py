@@ -6,8 +6,6 @@ import pytest
 
 from applications.django_site import PLAN, DjangoSite
 
-pytestmark = pytest.mark.application
-
 TASKS = """\
 import asyncio, threading
 from asgiref.sync import async_to_sync, sync_to_async

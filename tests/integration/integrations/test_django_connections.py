@@ -9,8 +9,6 @@ import pytest
 from applications.django_site import PLAN, DjangoSite
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 TASKS = """\
 import asyncio
 import os

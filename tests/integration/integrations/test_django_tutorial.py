@@ -6,8 +6,6 @@ import pytest
 
 from applications.django_site import DjangoSite
 
-pytestmark = pytest.mark.application
-
 PLAN = """\
 [celeriac]
 name = "site"

@@ -8,8 +8,6 @@ from flask import Flask, current_app, g, has_app_context
 from celeriac.errors import AppError, IntegrationError, PlanError
 from celeriac.integrations.flask import Celeriac
 
-pytestmark = pytest.mark.application
-
 PLAN = """\
 [celeriac]
 name = "shop"

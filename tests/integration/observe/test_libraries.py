@@ -1,4 +1,4 @@
-"""Every feature works beside the libraries that hook into Celery. `make libraries` installs the optional ones."""
+"""Every feature works beside the libraries that hook into Celery. scripts/test-libraries has the optional ones."""
 
 import json
 import sys
@@ -58,7 +58,7 @@ EXPECTED = Counter(
 def optional(module: str):
     is_missing = find_spec(module.partition(".")[0]) is None or find_spec(module) is None
     return pytest.param(
-        module.partition(".")[0], marks=pytest.mark.skipif(is_missing, reason="run `make libraries`")
+        module.partition(".")[0], marks=pytest.mark.skipif(is_missing, reason="run scripts/test-libraries")
     )
 
 

@@ -14,8 +14,6 @@ from celeriac.tasks.typed import waiting
 from celeriac.transports.redis.separator import infer_separator_from_binding
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 APP = """\
 from celery import Celery
 from kombu.serialization import register

@@ -13,8 +13,6 @@ from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.onboarding.adopting.discovery import find_queries_of_delayed_tasks
 from celeriac.plan import read_plan
 
-pytestmark = pytest.mark.application
-
 PLAIN = """\
 from celery import Celery
 

@@ -15,8 +15,6 @@ from celeriac.plan.app_urls import remove_address
 from celeriac.runtime import runtime_of
 from support.waiting import eventually
 
-pytestmark = pytest.mark.application
-
 APP = """\
 import os
 

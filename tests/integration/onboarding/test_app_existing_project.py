@@ -1,13 +1,10 @@
 """An existing Celery project, adopted and run with `celery -A`."""
 
-import pytest
 from celery import Celery
 
 import celeriac
 from celeriac.deadletters import letter_from_message
 from support.waiting import eventually
-
-pytestmark = pytest.mark.application
 
 PROJ = """\
 import celery

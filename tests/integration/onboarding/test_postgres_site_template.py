@@ -10,8 +10,6 @@ from celeriac.onboarding.scaffold import TemplateOptions, generate_project_from_
 from servers.redis_server import free_port
 from support.project import Project
 
-pytestmark = pytest.mark.application
-
 POST_TWICE = """
 from django.db import transaction
 from django.test import Client

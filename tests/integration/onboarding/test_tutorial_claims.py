@@ -11,8 +11,6 @@ from celeriac.onboarding.tutorial import TaskCall, TutorialScreen, run_steps, se
 from celeriac.onboarding.tutorial.roles import TutorialTasks
 from celeriac.onboarding.tutorial.session import TutorialSession
 
-pytestmark = pytest.mark.application
-
 
 @pytest.fixture
 def stage_on(project):

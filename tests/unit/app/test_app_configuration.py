@@ -1,4 +1,4 @@
-"""A plan takes effect however the app is configured. `make test-full` runs this on every supported Celery."""
+"""A plan takes effect however the app is configured."""
 
 import ast
 import pickle

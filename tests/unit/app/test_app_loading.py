@@ -76,6 +76,14 @@ def test_load_error_names_the_missing_app(folder, path, code, said):
     assert refused.value.fix
 
 
+def test_app_module_that_has_only_tasks_is_reported(project):
+    tasks = "import celeriac\n\n@celeriac.task\ndef add(x, y):\n    return x + y\n"
+    shop = project(plan='[celeriac]\nname = "shop"\napp = "shop_tasks"\n', tasks=tasks)
+    sent = shop.run(sys.executable, "-c", "import shop_tasks; shop_tasks.add.delay(1, 2)")
+    assert 'APP-005 no Celery app was found at "shop_tasks"' in sent.stderr
+    assert "RecursionError" not in sent.stderr
+
+
 def test_package_is_hidden_only_inside_the_block(monkeypatch):
     monkeypatch.delitem(sys.modules, "colorsys", raising=False)
     with block_package_import_temporarily("colorsys"), pytest.raises(ImportError):

@@ -11,7 +11,7 @@ from celeriac.history import task_events as dispatching
 from celeriac.message import wire
 from celeriac.plan import Plan, Queue, Records
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

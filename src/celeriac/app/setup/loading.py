@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,8 @@ def load_app(plan: Plan, app_path: str | None = None) -> Celery:
 
 
 _loading_default = threading.RLock()
+#: The plan whose app is being loaded as the default app.
+_DEFAULT_PLAN: ContextVar[Plan | None] = ContextVar("celeriac_default_plan", default=None)
 
 
 def load_default_app() -> None:
@@ -58,13 +61,17 @@ def load_default_app() -> None:
     with _loading_default:
         if has_user_created_app():
             return
+        if (plan := _DEFAULT_PLAN.get()) is not None and plan.app is not None:
+            # Celery searches a module without an app for one, which uses the module's tasks and so leads back here.
+            raise _app_not_found_error(plan.app, f"{plan.source}, [celeriac].app")
         path = os.environ.get(PLAN_VARIABLE) or find_plan(Path.cwd())
         if path is None:
             create_app()
             return
         plan = read_plan(path)
         warn_if_unloaded_dotenv_sets_other_broker(plan)
-        load_app(plan)
+        with _DEFAULT_PLAN.set(plan):
+            load_app(plan)
 
 
 def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:

@@ -1,4 +1,4 @@
-"""A worker that connects to a full Redis drains it. `make versions` repeats this on one that refuses subscriptions."""
+"""A worker that connects to a full Redis drains it. The release check adds one that refuses subscriptions."""
 
 import pytest
 from redis import Redis

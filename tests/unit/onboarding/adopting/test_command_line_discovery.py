@@ -8,7 +8,7 @@ from celeriac.onboarding.adopting.discovery import (
     read_deployment,
 )
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 SERVICE = "services:\n  work:\n    command: "
 WORKER = {"queues": "high,low", "concurrency": "4"}

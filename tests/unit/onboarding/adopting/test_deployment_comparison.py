@@ -8,7 +8,7 @@ from celeriac.onboarding.adopting.discovery import find_node_references, read_de
 from celeriac.onboarding.adopting.snapshot import AppSnapshot
 from celeriac.onboarding.adopting.writing import draft_pools_from_worker_commands
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 WORKER = "celery -A shop worker"
 COMPOSE = f"services:\n  work:\n    command: {WORKER}\n"

@@ -12,7 +12,7 @@ from celeriac.onboarding.adopting.discovery import read_deployment
 from celeriac.onboarding.adopting.edits import Edit, choose_edit
 from celeriac.onboarding.adopting.questions import ask_about_construction
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 FACTORY = """\
 def create():

@@ -10,7 +10,7 @@ from celeriac.onboarding.tutorial import TutorialScreen
 from celeriac.onboarding.tutorial.counts import QueueMessageCounts
 from celeriac.plan import read_plan
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 
 def test_task_option_without_a_plan_key_points_to_its_celery_setting(tmp_path):

@@ -11,7 +11,7 @@ import celeriac
 from celeriac.internals.celery import default_and_current_apps, set_default_and_current_apps
 from celeriac.plan import check
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 PLAN = """\
 [celeriac]

@@ -6,7 +6,7 @@ from celeriac.errors import AdoptError
 from celeriac.onboarding.adopting.discovery import find_app_location, read_deployment
 from celeriac.onboarding.adopting.launchers import report_unknown_options
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize(

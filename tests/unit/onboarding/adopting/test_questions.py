@@ -9,7 +9,7 @@ from celeriac.onboarding.adopting.discovery import read_deployment
 from celeriac.onboarding.adopting.questions import list_questions, separate_manual_workers
 from celeriac.onboarding.adopting.writing import draft_pools_from_worker_commands
 
-pytestmark = pytest.mark.application
+pytestmark = pytest.mark.slow
 
 WORKER = "celery -A shop worker"
 PROCFILE = {"Procfile": f"worker: {WORKER} -Q celery -c 1\n"}

@@ -1,0 +1,71 @@
+"""A sender, `--help` and freezegun do not load what they do not use."""
+
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+#: What an application can load besides a first send on SQLite.
+OPTIONAL = (
+    "celeriac.testing.plugin, celeriac.testing.simulation, celeriac.publish.outbox, celeriac.steps.api, "
+    "celeriac.transports.redis.transport, celeriac.transports.postgres.transport, "
+    "celeriac.transports.rabbitmq.transport, celeriac.transports.sqs.transport, celeriac.backends.redis.backend, "
+    "celeriac.backends.postgres, celeriac.integrations.flask, celeriac.integrations.fastapi"
+)
+
+SEND = """\
+import sys, celeriac
+celeriac.create_app().send_task("shop_tasks.add", (1, 2))
+"""
+
+#: Prints each module with a lazy import that freezegun would load, because `dir` lists it.
+LIST_EXPOSED = """
+import types
+
+def is_loaded(lazy):
+    name = repr(lazy).split("'")[1]
+    return name in sys.modules or name.rpartition(".")[0] in sys.modules
+
+def exposes(module):
+    values = [vars(module).get(name) for name in dir(module)]
+    return any(type(value) is types.LazyImportType and not is_loaded(value) for value in values)
+
+print(*(name for name, module in list(sys.modules.items()) if name.startswith("celeriac") and exposes(module)))
+"""
+
+FREEZE = """
+import freezegun
+before = set(sys.modules)
+with freezegun.freeze_time("2020-01-01"):
+    print(*set(sys.modules) - before)
+"""
+
+
+def printed(project, program):
+    done = project().run(sys.executable, "-c", program)
+    assert done.returncode == 0, done.stderr
+    return set(done.stdout.split())
+
+
+def test_first_send_loads_no_driver_and_no_operator(project):
+    loaded = printed(project, f"{SEND}print(*sys.modules)")
+    assert "celeriac.transports.sqlite" in loaded
+    assert loaded & {"redis", "psycopg", "boto3", "sqlalchemy", "celeriac.control"} == set()
+
+
+def test_help_loads_no_app_and_no_store(project):
+    program = "import sys; from celeriac.cli.main import main\ntry: sys.argv[1:] = ['--help']; main()\nfinally: print(*sys.modules)"
+    loaded = printed(project, program)
+    assert "click" in loaded
+    assert loaded & {"celeriac.app", "celeriac.control", "celery.app", "sqlalchemy"} == set()
+
+
+def test_freezing_time_after_a_send_loads_nothing_of_ours(project):
+    loaded = printed(project, SEND + FREEZE)
+    assert {name for name in loaded if name.startswith(("celeriac", "redis", "psycopg", "sentry"))} == set()
+
+
+@pytest.mark.parametrize("imports", ["os", OPTIONAL], ids=["send", "everything"])
+def test_modules_that_applications_load_hide_their_lazy_imports(project, imports):
+    assert printed(project, f"{SEND}import {imports}\n{LIST_EXPOSED}") == set(), "see celeriac/lazy_names.py"
