@@ -23,7 +23,7 @@ PYTHON = ".venv/bin/python"
 RELEASED = "tests/released"
 UPGRADES = "tests/acceptance/test_rolling_upgrade.py"
 COMBINATION = "tests/combination"
-#: The table of calls on the other brokers is part of the combination stage. The stage "previous-release" runs this part.
+#: The table of calls on the other brokers is part of the combination stage. "previous-release" runs this part.
 EARLIER_TABLES = f"{COMBINATION}/test_calls_table.py::test_earlier_release_differs_only_in_the_recorded_cells"
 FAULTS = (
     "tests/soak/test_worker_kills.py",
@@ -42,7 +42,10 @@ def pytest_command(target: str, *arguments: str) -> str:
 
 #: The shell command of each stage. The stages that are most likely to prevent a release come first.
 STAGES = {
-    "container": f"CELERIAC_TEST_ENGINE=podman {PYTHON} -m pytest --timeout 1800 tests/containers -k etl_example_runs_a_task",
+    "container": "CELERIAC_TEST_ENGINE=podman "
+    + pytest_command(
+        "test-integration JOBS=0", "--timeout=1800", "tests/containers", "-k test_etl_example_runs_a_task"
+    ),
     "package": f"make package docs && {PYTHON} -m mypy --platform darwin --cache-dir .mypy_cache/darwin",
     "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
     "released": pytest_command("test-integration", "--full", RELEASED),

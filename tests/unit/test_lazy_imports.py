@@ -34,6 +34,14 @@ def exposes(module):
 print(*(name for name, module in list(sys.modules.items()) if name.startswith("celeriac") and exposes(module)))
 """
 
+HELP = """\
+import atexit, sys
+from celeriac.cli.main import main
+atexit.register(lambda: print(*sys.modules))
+sys.argv[1:] = ["--help"]
+main()
+"""
+
 FREEZE = """
 import freezegun
 before = set(sys.modules)
@@ -55,8 +63,7 @@ def test_first_send_loads_no_driver_and_no_operator(project):
 
 
 def test_help_loads_no_app_and_no_store(project):
-    program = "import sys; from celeriac.cli.main import main\ntry: sys.argv[1:] = ['--help']; main()\nfinally: print(*sys.modules)"
-    loaded = printed(project, program)
+    loaded = printed(project, HELP)
     assert "click" in loaded
     assert loaded & {"celeriac.app", "celeriac.control", "celery.app", "sqlalchemy"} == set()
 
