@@ -17,15 +17,15 @@ from pathlib import Path
 from containers.debian import unpack_root
 
 STAND_INS = Path(__file__).with_name("stand_ins")
-#: The packages of each Debian release. Podman runs from trixie, and bookworm has Python 3.11.
+#: The packages of each Debian release. Podman runs from trixie.
 _PACKAGES = {
-    "bookworm": "python3-venv python-is-python3 redis-server redis-tools netbase passwd tzdata",
+    "bookworm": "redis-server redis-tools netbase passwd tzdata",
     "trixie": "podman crun netavark aardvark-dns nftables catatonit iproute2 mount docker-compose "
     "postgresql-17 rabbitmq-server",
 }
 #: For each official image, the stage of stand_ins/Dockerfile that replaces it.
 _STAGES = {
-    "python:3.11-slim": "python",
+    "python:3.15-slim": "python",
     "redis:7-alpine": "redis",
     "postgres:17-alpine": "postgres",
     "rabbitmq:4-management-alpine": "rabbitmq",
@@ -88,10 +88,11 @@ class PrivatePodman(Docker):
             if not self.cli("images", "--quiet", cached):
                 self._import_roots()
                 context = shutil.copytree(STAND_INS, self._work / "stand-ins", dirs_exist_ok=True)
+                _install_python(context / "python-3.15")
                 self._build(context, image, f"--tag={cached}", f"--target={_STAGES[image]}")
 
     def build(self, folder: Path, tag: str, requirements: Iterable[str]) -> None:
-        self.provide_images(["python:3.11-slim"])
+        self.provide_images(["python:3.15-slim"])
         # Podman's layer cache doubles the time of a first build, so only finished images are reused.
         digest = _digest_of_files(folder) + _digest_of_files(STAND_INS)
         cached, packages = f"localhost/built:v{digest}", self._cache / "store/packages"
@@ -127,13 +128,12 @@ class PrivatePodman(Docker):
         """Fill the directory from which pip installs in the stand-in for Python."""
         wheels, record = self._cache / "store/wheels", self._cache / "downloaded.json"
         downloaded = json.loads(record.read_text()) if record.exists() else []
-        # redis-py needs async-timeout before Python 3.11.3, and hatchling builds the examples.
-        wanted = [*requirements, "async-timeout", "hatchling"]
+        # hatchling builds the examples.
+        wanted = [*requirements, "hatchling"]
         if not set(wanted) <= set(downloaded):
             download = [
                 "download",
                 "--quiet",
-                "--python-version=3.11",
                 "--only-binary=:all:",
                 "--dest",
                 wheels,
@@ -195,6 +195,13 @@ def private_podman(cache: Path) -> Iterator[tuple[PrivatePodman, Path]]:
             # Every container, mount and network ends with the namespace's first process.
             os.kill(init_pid, signal.SIGKILL)
             process.wait()
+
+
+def _install_python(folder: Path) -> None:
+    """Install Python from conda-forge, for a copy in /opt/python. Debian's is too old."""
+    if not folder.exists():
+        create = ["micromamba", "create", "--yes", "--prefix", folder, "--channel=conda-forge"]
+        run_command([*create, "--relocate-prefix=/opt/python", "python=3.15"])
 
 
 def _install_mongodb(folder: Path) -> None:

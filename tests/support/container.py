@@ -28,7 +28,7 @@ class Image:
     def __init__(self, dockerfile: Path, context: Path, root: Path) -> None:
         self._root, self._context = root, context
         self._ignored = [line for line in _lines(dockerfile.with_name(".dockerignore")) if line[0] != "#"]
-        # This stands in for the base image's Python. The projects require 3.11 or newer.
+        # This stands in for the base image's Python.
         subprocess.run([sys.executable, "-m", "venv", str(root / "python")], check=True)
         self.folder = root / "app"
         self.environ: dict[str, str] = {}

@@ -1,10 +1,11 @@
-# Stand-ins for the official images, made from Debian's packages. Each stage replaces one image.
+# Stand-ins for the official images, made from Debian's and conda-forge's packages. Each stage replaces one image.
 FROM localhost/bookworm AS python
 ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin LANG=C.UTF-8 PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels
 # Each module is compiled when it is first imported, once for all containers, instead of in every build.
 ENV PIP_COMPILE=0
-COPY sitecustomize.py /etc/python3.11/
-RUN python -m compileall -q /usr/lib/python3.11 && python -m venv /venv && mkdir -p /opt && mv /venv /opt/empty-venv
+COPY python-3.15 /opt/python
+COPY sitecustomize.py /opt/python/lib/python3.15/
+RUN /opt/python/bin/python3 -m venv /venv && mv /venv /opt/empty-venv
 COPY --chmod=755 python /usr/local/bin/
 
 FROM localhost/bookworm AS redis
