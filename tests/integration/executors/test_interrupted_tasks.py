@@ -30,8 +30,11 @@ after = 1
 
 TASKS = """\
 import asyncio, os, subprocess, time
+from datetime import timedelta
 from pathlib import Path
 
+import celeriac
+from celeriac.errors import NotNow
 from celery import shared_task
 from celery.exceptions import SoftTimeLimitExceeded
 
@@ -93,6 +96,18 @@ async def tidy():
     except* SoftTimeLimitExceeded:
         await asyncio.wait(subtasks)
     return subtasks[0].cancelled()
+
+async def ask(key):
+    if not Path(key).exists():
+        Path(key).touch()
+        raise NotNow("SHOP-1", "busy", wait=timedelta())
+    return "answer"
+
+@shared_task(name="shop.agent")
+async def agent(key):
+    async with asyncio.TaskGroup() as group:
+        asked = [group.create_task(celeriac.astep(name, ask, key)) for name in "ab"]
+    return [each.result() for each in asked]
 """
 COMMANDS = ("child", "orphan", "stubborn", "bare")
 
@@ -223,6 +238,11 @@ def test_crash_of_a_slot_ends_the_commands_of_its_task(shop):
 def test_coroutine_catches_its_soft_time_limit_and_can_await_its_clean_up(shop):
     require(shop, "processes", "prefork", "asyncio")
     assert shop.app.send_task("shop.tidy", soft_time_limit=1).get(60) is True
+
+
+def test_step_in_a_task_group_can_defer_its_task(shop):
+    _, result = shop.start("agent")
+    assert result.get(60) == ["answer", "answer"]
 
 
 @pytest.mark.full
