@@ -1,7 +1,6 @@
 """Detects open database transactions, whose rollback would undo work that a checkpoint has recorded as done."""
 
 import re
-import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -15,6 +14,7 @@ lazy from sqlalchemy.orm import Session
 from celeriac.lazy_names import loaded_names
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
 from celeriac.steps.runs.scopes import SCOPE, Scope
+from celeriac.system.imports import when_imported
 lazy from celeriac.connections.sql import is_own_connection
 lazy from celeriac.internals.sqlalchemy import is_autocommit
 
@@ -68,13 +68,10 @@ _WORK: ContextVar[SqlAlchemyWork | None] = ContextVar("celeriac-sqlalchemy-work"
 
 
 def watch_sqlalchemy(work: SqlAlchemyWork) -> None:
-    """Report the caller's use of SQLAlchemy to `work` from now on, if the process has imported it."""
+    """Report the caller's use of SQLAlchemy to `work` from now on."""
     if _WORK.get() is not work:
         _WORK.set(work)
-    if "sqlalchemy" in sys.modules:
-        _listen_to_engines()
-    if "sqlalchemy.orm" in sys.modules:
-        _listen_to_sessions()
+    _listen_once_imported()
 
 
 def stop_watching_sqlalchemy() -> None:
@@ -83,6 +80,11 @@ def stop_watching_sqlalchemy() -> None:
 
 
 @cache
+def _listen_once_imported() -> None:
+    when_imported("sqlalchemy", lambda _: _listen_to_engines())
+    when_imported("sqlalchemy.orm", lambda _: _listen_to_sessions())
+
+
 def _listen_to_engines() -> None:
     @event.listens_for(Engine, "after_cursor_execute")
     def note_write(connection: Connection, _: object, statement: str, *__: object) -> None:
@@ -102,7 +104,6 @@ def _commits_at_once(connection: Any) -> bool:
     return bool(connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT")
 
 
-@cache
 def _listen_to_sessions() -> None:
     def note_session(session: Session, *_: object) -> None:
         if (work := _WORK.get()) is not None:
