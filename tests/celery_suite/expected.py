@@ -74,6 +74,16 @@ DIFFERENCES: tuple[Difference, ...] = (
         ON_REDIS,
         "It passes, although Celery marks it as an expected failure",
     ),
+    Difference(
+        (
+            "test_canvas.py::test_chain::test_chain_of_group_followed_by_empty_groups",
+            "test_canvas.py::test_chain::test_chain_skips_empty_groups_before_chord_body",
+            "test_canvas.py::test_chain::test_chain_forwards_args_past_leading_empty_steps",
+        ),
+        OURS,
+        "An empty group stays in its chain, and its result is an empty list",
+        is_steady=False,
+    ),
     # What looks inside.
     Difference(
         ("test_redis_backend.py::test_chord_expires",),

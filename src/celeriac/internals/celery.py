@@ -4,8 +4,8 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable
-from functools import lru_cache, partial
+from collections.abc import Callable, Collection
+from functools import lru_cache, partial, wraps
 from types import FrameType
 from typing import Any
 
@@ -18,6 +18,7 @@ from celery.canvas import _chain, _chord
 from celery.schedules import crontab
 from kombu.utils.objects import cached_property
 
+from celeriac.internals.annotations import make_annotations_readable, parameter_types
 from celeriac.internals.validation import find_pydantic_wrapper
 
 #: The classes of chains and chords, for type checks. Calling the public names can return other types.
@@ -152,15 +153,36 @@ def settings_copied_to_task(task: Any) -> dict[str, str]:
     class keeps its attributes in order. Those that precede it were declared, as in `@app.task(acks_late=False)`.
     """
     annotated = {name for values in resolve_all(task.app.annotations, type(task)) for name in values}
-    copied = {}
-    for attribute, setting in task.from_config:
-        owner = next((each for each in type(task).__mro__ if attribute in vars(each)), Task)
-        if owner is Task or attribute in annotated:
-            continue
-        names = list(vars(owner))
-        if "__bound__" in names[: names.index(attribute)]:
-            copied[attribute] = setting
-    return copied
+    return {
+        attribute: setting
+        for attribute, setting in task.from_config
+        if attribute not in annotated and _was_set_after_binding(type(task), attribute)
+    }
+
+
+def _was_set_after_binding(task_class: type, attribute: str) -> bool:
+    owner = next((each for each in task_class.__mro__ if attribute in vars(each)), Task)
+    names = list(vars(owner))
+    return owner is not Task and "__bound__" in names[: names.index(attribute)]
+
+
+def stop_copying_settings(
+    task_class: Any, attributes: Collection[str], *, kept: Collection[str] = ()
+) -> None:
+    """Reset attributes that binding has copied from the app's settings to a task class, and keep it from doing that.
+
+    Args:
+        kept: Those among them that something else has set since.
+    """
+    remaining = tuple(item for item in task_class.from_config if item[0] not in attributes)
+    # A binding that is in progress may have loaded the app's configuration, and then continues with the old list.
+    is_binding = task_class.request_stack is None
+    if task_class is Task or (remaining == task_class.from_config and not is_binding):
+        return
+    task_class.from_config = remaining
+    for attribute in attributes:
+        if attribute not in kept and _was_set_after_binding(task_class, attribute):
+            setattr(task_class, attribute, None)
 
 
 def task_registry(app: Any) -> Any:
@@ -259,6 +281,37 @@ def wrap_autoretried_function(task: Any, wrap: Callable[[Callable[..., Any]], Ca
     """Wrap the function that Celery's wrapper for `autoretry_for` calls, if the task has that wrapper."""
     if hasattr(task, "_orig_run"):
         task._orig_run = wrap(task._orig_run)
+
+
+def tolerate_unresolved_annotations() -> None:
+    """Let Celery create a task although a name in its annotations is undefined, or is a lazy import that fails.
+
+    `pydantic=True` then still validates the task's other arguments.
+    """
+    module: Any = base
+    read_annotations = module._get_annotations
+    add_validation = module.pydantic_wrapper
+    if read_annotations.__module__ == __name__:
+        return
+
+    def read_tolerantly(function: Callable[..., Any]) -> Any:
+        make_annotations_readable(function)
+        return read_annotations(function)
+
+    @wraps(add_validation)
+    def validate_known_types(app: Celery, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        make_annotations_readable(function)
+
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs)
+
+        types = parameter_types(function)
+        call.__annotate__ = lambda _format: types  # type: ignore[attr-defined]
+        return add_validation(app, call, *args, **options)
+
+    module._get_annotations = read_tolerantly
+    module.pydantic_wrapper = validate_known_types
 
 
 @lru_cache(maxsize=4096)

@@ -1,18 +1,14 @@
-"""What differs between the supported versions of Python, and wrappers for its private API."""
+"""Wrappers for Python's private API, and a cached property that is safe for threads."""
 
 import functools
 import gc
-import inspect
 import threading
-from annotationlib import Format
-from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
     "cached_property",
     "restart_listener",
-    "signature_of",
     "suspended_frames",
     "thread_of_listener",
     "would_lose_cancellation",
@@ -43,11 +39,6 @@ else:
                 vars(instance)[self.attrname] = value
                 return value
             return vars(instance).setdefault(self.attrname, value)
-
-
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return the signature of an application's function. Its annotations may have names that are never imported."""
-    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def would_lose_cancellation(frame: FrameType) -> bool:

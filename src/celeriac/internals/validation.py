@@ -14,7 +14,8 @@ def find_pydantic_wrapper(function: Callable[..., Any]) -> Any:
 
     def is_wrapper(candidate: Callable[..., Any]) -> bool:
         code = getattr(candidate, "__code__", None)
-        return any(code is item for item in base.pydantic_wrapper.__code__.co_consts if item is not None)
+        constants = inspect.unwrap(base.pydantic_wrapper).__code__.co_consts
+        return any(code is item for item in constants if item is not None)
 
     wrapper = inspect.unwrap(function, stop=is_wrapper)
     return wrapper if is_wrapper(wrapper) else None

@@ -29,8 +29,8 @@ from weakref import WeakKeyDictionary
 
 from celery.local import Proxy
 
+from celeriac.internals.annotations import signature_of
 from celeriac.internals.celery import unproxy
-from celeriac.internals.python import signature_of
 
 #: The call does not have the argument, and the task has no default for it.
 OMITTED = sentinel("OMITTED")

@@ -63,6 +63,40 @@ def test_pool_limit_stops_only_tasks_without_their_own(executor, limit, error, p
     assert json.loads(sent.stdout or "null") == [error, "NoneType"], sent.stderr
 
 
+SEND_ONE = """\
+import sys
+
+import celeriac
+
+celeriac.create_app()
+from shop_tasks import unlimited
+
+print(repr(unlimited.delay(int(sys.argv[1])).get(timeout=100, propagate=False)))
+"""
+
+
+SETTINGS = {
+    "longer": ("task_time_limit = 1", 'time_limit = "90s"', 3, "None"),
+    "shorter": ("task_time_limit = 90", 'time_limit = "1s"', 50, "TimeLimitExceeded"),
+    "soft_longer": ("task_soft_time_limit = 1", 'soft_time_limit = "90s"', 3, "None"),
+    "soft_shorter": ("task_soft_time_limit = 90", 'soft_time_limit = "1s"', 50, "'interrupted'"),
+    "none": ("task_time_limit = 1", "", 50, "TimeLimitExceeded"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.full(except_for=["longer-processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork"])
+@pytest.mark.parametrize("case", SETTINGS)
+def test_limit_of_the_pool_replaces_that_of_the_app(project, executor, case):
+    of_app, of_pool, duration_s, outcome = SETTINGS[case]
+    plan = PLAN.replace('{limit} = "1s"', of_pool).format(executor=executor) + f"[celery]\n{of_app}\n"
+    shop = project(plan=plan, tasks=ITEM_TASKS)
+    shop.start_celeriac("worker", "web").wait_for_log("ready.", within=60)
+    sent = shop.run(sys.executable, str(shop.write("send.py", SEND_ONE)), str(duration_s))
+    assert sent.stdout.startswith(outcome), sent.stderr
+
+
 ITEM_PLAN = """\
 [tasks]
 soft = { soft_time_limit = "1s" }

@@ -32,6 +32,7 @@ lazy from celeriac.internals.configuration import KNOWN_SETTINGS, OLD_SETTINGS, 
 lazy from celeriac.onboarding.adopting.next_calls import compare_next_calls
 lazy from celeriac.plan import read_plan
 lazy from celeriac.plan.app_urls import AppUrls
+lazy from celeriac.plan.executors import TIME_LIMITS
 
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
@@ -41,8 +42,8 @@ UNDECLARED_QUEUE = "undeclared"
 
 #: The task attributes that affect how it runs.
 _TASK_ATTRIBUTES = (
-    "acks_late", "acks_on_failure_or_timeout", "reject_on_worker_lost", "serializer", "time_limit",
-    "soft_time_limit", "rate_limit", "max_retries", "default_retry_delay", "ignore_result", "track_started",
+    "acks_late", "acks_on_failure_or_timeout", "reject_on_worker_lost", "serializer",
+    "rate_limit", "max_retries", "default_retry_delay", "ignore_result", "track_started",
     "store_errors_even_if_ignored", "expires", "priority", "send_events", "autoretry_for", "retry_backoff",
     "retry_backoff_max", "retry_jitter", "result_expires",
 )  # fmt: skip
@@ -360,6 +361,8 @@ def _result_backend_class_name(app: Any) -> str:
 
 def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
     options = {name: value for name, value in extract_exec_options(task).items() if value is not None}
+    # Stock Celery copies the app's time limits to each task. With a plan, the worker applies them.
+    time_limits = {name: options.pop(name, app.conf[f"task_{name}"]) for name in TIME_LIMITS}
     try:
         route = app.amqp.router.route(options, task.name, task_type=task)
     except QueueNotFound:
@@ -370,6 +373,7 @@ def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
     }
     return {
         **attributes,
+        **to_json_value(time_limits),
         "module": task.__module__,
         "queue": _snapshot_queue_declaration(queue) if hasattr(queue, "name") else to_json_value(queue),
         "route": to_json_value(route),
