@@ -1,0 +1,27 @@
+"""Restores Django's active language and time zone after a task."""
+
+from collections.abc import Callable
+
+from django.conf import settings
+from django.utils import timezone, translation
+
+
+def save_language_and_time_zone() -> Callable[[], None]:
+    """Return a function that activates the current language and time zone again."""
+    if not settings.configured:
+        return lambda: None
+    language = translation.get_language()
+    zone = timezone.get_current_timezone()
+
+    def restore() -> None:
+        if timezone.get_current_timezone() is not zone:
+            timezone.activate(zone)
+        if translation.get_language() == language:
+            return
+        translation.deactivate()
+        if language is None:
+            translation.deactivate_all()
+        elif translation.get_language() != language:
+            translation.activate(language)
+
+    return restore

@@ -1,0 +1,121 @@
+"""What a task commonly changes in its process or thread. It is restored after each run."""
+
+import decimal
+import inspect
+import locale
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import override
+
+from celeriac.system.pool_process import SLOT
+from celeriac.system.threads import is_main_thread
+
+type Restore = Callable[[], None]
+
+
+def _save_decimal_context() -> Restore:
+    context = decimal.getcontext()
+    decimal.setcontext(context.copy())
+    return lambda: decimal.setcontext(context)
+
+
+#: Each saves a part of a thread's state, and returns the function that restores it. Frameworks add their own.
+THREAD_STATE: list[Callable[[], Restore]] = [_save_decimal_context]
+#: The earlier value of each environment variable that the running task has changed.
+_changed_variables: dict[str, str | None] = {}
+_umask = [0o077]
+
+
+def save_ambient_state() -> list[Restore]:
+    """Return the functions that undo a run's changes. A process's state counts only if the task has it to itself."""
+    saved = [save() for save in THREAD_STATE]
+    if SLOT.is_pool_process and is_main_thread():
+        saved += (_save_directory(), _save_umask(), _save_locale(), _save_environment())
+    return saved
+
+
+def _save_directory() -> Restore:
+    try:
+        directory = os.getcwd()  # noqa: PTH109 - every task pays for this
+    except OSError:  # A deploy has deleted it.
+        return lambda: None
+
+    def restore() -> None:
+        with suppress(OSError):
+            if os.getcwd() == directory:  # noqa: PTH109
+                return
+        with suppress(OSError):
+            os.chdir(directory)
+
+    return restore
+
+
+def _save_umask() -> Restore:
+    # Reading the mask also sets it, for all threads. The previous run's is nearly always the current one.
+    mask = os.umask(_umask[0])
+    if mask != _umask[0]:
+        os.umask(mask)
+        _umask[0] = mask
+
+    def restore() -> None:
+        os.umask(mask)
+
+    return restore
+
+
+def _save_locale() -> Restore:
+    name = locale.setlocale(locale.LC_ALL)
+
+    def restore() -> None:
+        if locale.setlocale(locale.LC_ALL) != name:
+            locale.setlocale(locale.LC_ALL, name)
+
+    return restore
+
+
+def _save_environment() -> Restore:
+    if type(os.environ) is os._Environ:
+        os.environ.__class__ = _WatchedEnvironment
+    _changed_variables.clear()
+    return _restore_environment
+
+
+def _restore_environment() -> None:
+    if not _changed_variables:
+        return
+    changed = _changed_variables.copy()
+    for name, value in changed.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+    if "TZ" in changed and hasattr(time, "tzset"):
+        time.tzset()
+
+
+class _WatchedEnvironment(os._Environ[str]):
+    """Records changes as they are made, because a comparison could not tell which ones a module's import has made."""
+
+    @override
+    def __setitem__(self, name: str, value: str) -> None:
+        self._record_change(name)
+        super().__setitem__(name, value)
+
+    @override
+    def __delitem__(self, name: str) -> None:
+        self._record_change(name)
+        super().__delitem__(name)
+
+    def _record_change(self, name: str) -> None:
+        # A module is imported only once, so the later tasks that use it need its variables too.
+        if not _is_importing():
+            _changed_variables.setdefault(name, self.get(name))
+
+
+def _is_importing() -> bool:
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_filename != "<frozen importlib._bootstrap>":
+        frame = frame.f_back
+    return frame is not None

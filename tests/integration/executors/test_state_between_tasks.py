@@ -1,0 +1,134 @@
+"""A task inherits nothing from an earlier task of its process, or from another slot."""
+
+import json
+import sys
+
+import pytest
+
+from applications import django_site
+
+pytestmark = pytest.mark.slow
+
+PLAN = """\
+[celeriac]
+name = "shop"
+imports = ["shop_tasks"]
+[queues.default]
+[pools.web]
+queues = ["default"]
+concurrency = {slots}
+executor = "{executor}"
+"""
+CHANGING_TASKS = """\
+import decimal, locale, os, tempfile, time
+import celeriac
+
+@celeriac.task
+def describe():
+    mask = os.umask(0)
+    os.umask(mask)
+    variables = [os.environ.get(name) for name in ("TENANT", "NO_COLOR", "TZ")]
+    return [os.getcwd(), mask, variables, time.tzname, decimal.getcontext().prec, locale.setlocale(locale.LC_ALL)]
+
+@celeriac.task
+def change(fails):
+    import library
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+    os.umask(0)
+    os.environ.update(TENANT="ann", TZ="XYZ-9")
+    del os.environ["NO_COLOR"]
+    time.tzset()
+    decimal.getcontext().prec = 2
+    locale.setlocale(locale.LC_CTYPE, "C")
+    assert not fails
+    return os.environ["LIBRARY_HOME"]
+"""
+CHANGE_TWICE = """\
+from shop_tasks import change, describe
+
+before = describe.delay().get(60)
+change.delay(True).get(60, propagate=False)
+assert describe.delay().get(60) == before
+assert change.delay(False).get(60) == "set at import"
+assert describe.delay().get(60) == before
+"""
+SHARING_TASKS = """\
+import os, subprocess, time
+import celeriac
+
+rows = open("rows.txt", "rb", buffering=0)
+rows.read(1)
+output = open("output.txt", "wb", buffering=0)
+echo = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+
+@celeriac.task
+def read(slots):
+    row = rows.read(3)
+    output.write(row)
+    while os.path.getsize("output.txt") < 3 * slots:
+        time.sleep(0.01)
+    try:
+        echo.stdin.write(row)
+        return [row.decode(), echo.stdout.read(3).decode()]
+    except OSError:
+        return [row.decode(), "no pipe"]
+"""
+READ_IN_EACH_SLOT = """\
+import json, celeriac
+app = celeriac.create_app()
+calls = [app.send_task("shop_tasks.read", [{slots}]) for _ in range({slots})]
+print(json.dumps([call.get(60) for call in calls]))
+"""
+DJANGO_TASKS = """\
+import celeriac
+from django.utils import timezone, translation
+
+@celeriac.task
+def describe():
+    return [translation.get_language(), timezone.get_current_timezone_name()]
+
+@celeriac.task
+def mail():
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+"""
+
+forking_executors = pytest.mark.parametrize("executor", ["processes", "prefork"])
+
+
+@forking_executors
+@pytest.mark.full(except_for=["processes"])
+def test_a_tasks_changes_to_its_process_end_with_it(project, executor):
+    shop = project(plan=PLAN.format(slots=1, executor=executor), tasks=CHANGING_TASKS)
+    shop.write("library.py", 'import os\nos.environ["LIBRARY_HOME"] = "set at import"\n')
+    shop.start_celeriac("worker", "web").wait_for_log("ready.")
+
+    done = shop.run(sys.executable, "-c", CHANGE_TWICE)
+
+    assert done.returncode == 0, done.stderr
+
+
+@forking_executors
+@pytest.mark.parametrize(("slots", "reply"), [(1, "ann"), (2, "no pipe")])
+def test_slots_share_no_reading_position_and_no_pipe(project, executor, slots, reply):
+    shop = project(plan=PLAN.format(slots=slots, executor=executor), tasks=SHARING_TASKS)
+    shop.write("rows.txt", "#annbob")
+    worker = shop.start_celeriac("worker", "web")
+    worker.wait_for_log("ready.")
+
+    done = shop.run(sys.executable, "-c", READ_IN_EACH_SLOT.format(slots=slots))
+
+    assert json.loads(done.stdout or "null") == [["ann", reply]] * slots, done.stderr
+    assert (shop.folder / "output.txt").read_text() == "ann" * slots
+    assert "PLAN-941" in worker.log
+
+
+def test_djangos_language_and_time_zone_end_with_their_task(project):
+    site = django_site.DjangoSite(project(plan=django_site.PLAN))
+    site.project.write("shop/tasks.py", django_site.TASKS + DJANGO_TASKS)
+    site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web").wait_for_log("ready.")
+
+    calls = "from shop.tasks import *\nanswer = [task.delay().get(60) for task in (describe, mail, describe)]"
+
+    assert site.ask(calls) == [["en-us", "America/Chicago"], None, ["en-us", "America/Chicago"]]
