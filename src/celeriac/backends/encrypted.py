@@ -8,7 +8,6 @@ import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any
 
 from celery import states
@@ -17,23 +16,21 @@ from celeriac.errors import MessageRefused, SecurityError
 from celeriac.message.codec import body_to_bytes
 from celeriac.payloads.results import is_reading_summaries
 from celeriac.security import message_guard_of
-from celeriac.security.hiding import is_encrypted_request, is_encrypted_task_running
+from celeriac.security.hiding import USED_KEYS, is_encrypted_request, is_encrypted_task_running
 
 _MARK = b"\0celeriac sealed\0"
 #: Redis appends spaces to a part that its chord contains more than once.
 _TRAILER = re.compile(rb"(?P<key>[0-9a-f]+):(?P<record>[A-Za-z0-9+/=]+)\0(?P<last>.) *", re.DOTALL)
-#: Inside `passing_on_encryption`, the names of the keys that have decrypted a record.
-_USED_KEYS: ContextVar[set[str] | None] = ContextVar("celeriac-used-keys", default=None)
 
 
 @contextmanager
 def passing_on_encryption() -> Iterator[None]:
-    """Once the block has read an encrypted record, encrypt the failures that it stores, which may quote that record."""
-    token = _USED_KEYS.set(set(_USED_KEYS.get() or ()))
+    """Once the block has read an encrypted record, encrypt the failures that it stores and the tasks that it sends."""
+    token = USED_KEYS.set(set(USED_KEYS.get() or ()))
     try:
         yield
     finally:
-        _USED_KEYS.reset(token)
+        USED_KEYS.reset(token)
 
 
 def must_encrypt(app: Any, request: object, state: object) -> bool:
@@ -41,7 +38,7 @@ def must_encrypt(app: Any, request: object, state: object) -> bool:
     if state == states.REVOKED and not app.conf.result_extended:
         return False
     # A task also stores its failure for the rest of its chain, and for its chord.
-    is_passed_on = state == states.FAILURE and (_USED_KEYS.get() or is_encrypted_task_running())
+    is_passed_on = state == states.FAILURE and (USED_KEYS.get() or is_encrypted_task_running())
     if not is_passed_on and not is_encrypted_request(request):
         return False
     guard = message_guard_of(app)
@@ -74,7 +71,7 @@ def decrypt_result(app: Any, stored: Any) -> Any:
     key = trailer["key"].decode()
     guard = message_guard_of(app)
     if guard is not None and guard.has_keys and key in guard.key_ring.fingerprints:
-        if (used := _USED_KEYS.get()) is not None:
+        if (used := USED_KEYS.get()) is not None:
             used.add(key)
         try:
             return guard.key_ring.decrypt(key, b64decode(trailer["record"]), summary)

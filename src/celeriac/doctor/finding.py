@@ -130,7 +130,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
         age_s: How long the oldest of these calls has been waiting or running.
         patience_s: How long the notifier waits before announcing it, because it often ends by itself.
         since, signal, change: When a change began, in epoch seconds, what has changed, and the details.
-        quoted_error, quoted_key: Task data in the texts, which not every user of the console may see.
+        quoted_error, quoted_key, quoted_step: Task data in the texts, which not every user of the console may see.
     """
 
     code: Public[str] = ""
@@ -165,6 +165,7 @@ class Finding(Quoting, frozen=True, kw_only=True):
     change: ChangeDetails = ChangeDetails()
     quoted_error: Error[str] = ""
     quoted_key: str = ""
+    quoted_step: str = ""
 
     @property
     def kind(self) -> str:
@@ -180,8 +181,10 @@ class Finding(Quoting, frozen=True, kw_only=True):
         return fix
 
     def without_quotes(self, original: Self) -> Self:
-        """Remove a hidden error from the message, and a hidden key from everything that names it."""
+        """Remove a hidden error or step from the message, and a hidden key from everything that names it."""
         message, key = self.message.replace(original.quoted_error, self.quoted_error), original.quoted_key
+        if self.quoted_step != original.quoted_step:
+            message = message.replace(original.quoted_step, "in a step")
         if self.quoted_key == key:
             return replace(self, message=message)
         facts = {name: value for name, value in self.facts.items() if value != key}

@@ -34,7 +34,7 @@ from celeriac.observe.release_name import release_name
 from celeriac.observe.sent_time import enable_sent_time_header
 from celeriac.plan.tables.tasks import Policy
 from celeriac.runtime import find_runtime
-from celeriac.security.guard import HIDDEN as _ENCRYPTED_ARGUMENTS
+from celeriac.security.hiding import HIDDEN as _ENCRYPTED_ARGUMENTS
 from celeriac.worker.task_lines import FINAL_EVENTS
 
 #: How long events are buffered. A start or an outcome is sent immediately if nothing was sent for this long.

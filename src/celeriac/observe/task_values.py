@@ -1,10 +1,8 @@
 """Removes arguments and return values from the lines that Celery logs about each task."""
 
 import logging
-import os
 
 from celeriac.plan import Plan
-from celeriac.plan.workers import DEFAULT_LEVEL_VARIABLE
 from celeriac.security.hiding import HIDDEN, hide_error, hide_traceback, is_encrypted_request
 
 _TASK_LOGGERS = frozenset({"celery.app.trace", "celery.worker.strategy"})
@@ -14,11 +12,10 @@ _EMPTY_VALUES = ("None", "()", "[]", "{}")
 _logs_values = False
 
 
-def choose_logged_values(plan: Plan, *, is_adopted: bool) -> None:
+def choose_logged_values(plan: Plan) -> None:
     """Decide whether this process logs the values of tasks that are not encrypted. The latest call decides."""
     global _logs_values  # noqa: PLW0603 - a process has one record factory
-    has_own_level = is_adopted and not os.environ.get(DEFAULT_LEVEL_VARIABLE)
-    _logs_values = has_own_level or (plan.records is not None and plan.records.arguments == "full")
+    _logs_values = plan.records is not None and plan.records.arguments == "full"
 
 
 def hide_task_values(record: logging.LogRecord, request: object) -> None:

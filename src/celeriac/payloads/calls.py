@@ -41,7 +41,7 @@ def store_call(app: Any, message: TaskMessage, body: ForwardedBody, serializer: 
     names = list(dict.fromkeys(task_names_in_message(message.name, body)))
     # An exchange may copy the message to several queues.
     note = Note("call", message.id, "" if message.exchange else message.routing_key)
-    encrypts = guard is not None and any(map(guard.requires_encryption, names))
+    encrypts = guard is not None and guard.encrypts(names, message.headers)
     reference = store.save(data, note, encrypts=encrypts, waits=is_in_worker_task())
     message.payload_reference = str(reference)
     for header in ("argsrepr", "kwargsrepr"):

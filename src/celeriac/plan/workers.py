@@ -34,8 +34,6 @@ _GIB = 2**30
 _ASYNCIO_DEFAULTS = {"concurrency": 100, "prefetch": 1}
 
 
-#: Set in a worker whose log level nobody has chosen, so that it is not taken for a request to log tasks' values.
-DEFAULT_LEVEL_VARIABLE = "CELERIAC_HAS_DEFAULT_LOGLEVEL"
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL", "FATAL")
 #: The pool class of each of Celeriac's own executors. Celery loads it with `-P custom`.
 POOLS: dict[str | None, str] = {name: each.pool_class for name, each in EXECUTORS.items() if each.pool_class}

@@ -21,6 +21,8 @@ STATES: tuple[State, ...] = get_args(State)
 #: The states of unresolved letters.
 OPEN: tuple[State, ...] = ("waiting", "replaying")
 RESOLVED: tuple[State, ...] = ("replayed", "discarded")
+#: The content type of a letter whose call has been deleted.
+DELETED_CALL = "application/x-celeriac-deleted"
 
 
 class Letter(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from sqlalchemy import (
@@ -21,6 +21,7 @@ from sqlalchemy import (
     func,
     or_,
     select,
+    tuple_,
     union_all,
     update,
 )
@@ -29,6 +30,7 @@ from celeriac.errors import RecordsError
 from celeriac.records.conditions import letter_filter_to_sql
 from celeriac.records.database import RecordsDatabase, sql_prefix_condition
 from celeriac.records.letter import (
+    DELETED_CALL,
     RESOLVED,
     FailureSummary,
     Letter,
@@ -52,7 +54,7 @@ from celeriac.records.letter_totals import (
     may_be_in_chord,
 )
 from celeriac.records.runs import mark_runs_dead
-from celeriac.records.schema import letters
+from celeriac.records.schema import letters, runs
 
 _IS_OF_FAULT = and_(
     letters.c.fault == bindparam("of"), letters.c.state.in_(bindparam("among", expanding=True))
@@ -85,6 +87,16 @@ _INSTALL_RETRY_S = 3600.0
 _LISTED_BODY_MAX_BYTES = 64 * 1024
 _totals = letter_totals.c
 _TOTAL = cast(func.coalesce(func.sum(_totals.letters), 0), Integer)
+
+
+class Replay(NamedTuple):
+    """A replayed letter, and whether the history shows that its task has since ended without failing."""
+
+    died_at: float
+    letter_id: str
+    task_id: str | None
+    replayed_at: float
+    has_ended: bool
 
 
 class DeadLetterStore(RecordsDatabase):
@@ -477,6 +489,24 @@ class DeadLetterStore(RecordsDatabase):
                 [letter.id], "waiting", is_unchanged, edited_at=self._clock.wall(), **changes
             )
         )
+
+    def find_replays(self, limit: int, after: Replay | None = None) -> list[Replay]:
+        """Return a page of the replayed letters that still have their calls, newest first."""
+        has_ended = (
+            select(runs.c.task_id)
+            .where(runs.c.task_id == letters.c.task_id, runs.c.generation > letters.c.generation)
+            .where(runs.c.state.in_(("succeeded", "revoked", "expired")))
+            .exists()
+        )
+        position = letters.c.died_at, letters.c.id
+        query = select(*position, letters.c.task_id, letters.c.replayed_at, has_ended).where(
+            letters.c.state == "replayed", letters.c.content_type.is_distinct_from(DELETED_CALL)
+        )
+        if after is not None:
+            query = query.where(tuple_(*position) < (after.died_at, after.letter_id))
+        with self._read_connection() as connection:
+            rows = connection.execute(query.order_by(*map(desc, position)).limit(limit))
+            return [Replay(*row) for row in rows]
 
     def delete_calls(self, emptied: Sequence[Letter]) -> None:
         """Replace the messages of resolved dead letters with those of these copies, which have no call."""

@@ -7,8 +7,11 @@ plan, and in their combination.
 from collections.abc import Iterator, Mapping
 
 from celery import Celery
+from celery.app.backends import by_url
+from celery.backends.base import DisabledBackend
 from celery.exceptions import QueueNotFound
 
+from celeriac.backends.base import ResultBackend
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.events import emit
 from celeriac.flow.merging.equality import UnclearEquality
@@ -19,6 +22,7 @@ from celeriac.plan.inheritance import MERGING_SETTINGS
 from celeriac.plan.report import raise_errors
 from celeriac.protocols import BoundTask
 from celeriac.runtime import find_runtime
+from celeriac.security import message_guard_of
 from celeriac.tasks.policy import apply_policy
 from celeriac.tasks.stages import policy_of
 
@@ -45,6 +49,7 @@ def find_policy_problems(app: Celery) -> list[PlanError]:
         applied[name] = task
     tasks = {name: task for name, task in sorted(applied.items()) if not name.startswith("celery.")}
     problems = [*errors.values(), *_find_unknown_key_positions(tasks), *_find_merging_on_rpc(app, tasks)]
+    problems += _find_unencrypted_results(app, tasks)
     if (runtime := find_runtime(app)) is not None:
         problems += check_inheritance(runtime.plan, tasks)
         problems += _find_mistakes_beyond_entries(app, runtime.plan, tasks)
@@ -106,6 +111,30 @@ def _find_merging_on_rpc(app: Celery, tasks: Mapping[str, BoundTask]) -> Iterato
                 fix="keep results in Redis or PostgreSQL, or add results = { ignore = true } to the task's entry if "
                 "nothing reads its result",
             )
+
+
+def _find_unencrypted_results(app: Celery, tasks: Mapping[str, BoundTask]) -> Iterator[PlanError]:
+    guard = message_guard_of(app)
+    if guard is None:
+        return
+    exposed = [
+        name
+        for name, task in tasks.items()
+        if guard.requires_encryption(name) and (not task.ignore_result or task.store_errors_even_if_ignored)
+    ]
+    if not exposed:
+        return
+    # Creating a backend can connect to its server.
+    backend, _ = by_url(app.backend_cls or app.conf.result_backend, app.loader)
+    if not issubclass(backend, ResultBackend | DisabledBackend):
+        yield PlanError(
+            "PLAN-981",
+            f"{exposed[0]} is encrypted, but {backend.__module__}.{backend.__qualname__} would store its results and "
+            "errors in plain text.",
+            at=f"the policy of {exposed[0]}",
+            fix="keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add "
+            "results = { ignore = true } to the entry of each encrypted task",
+        )
 
 
 def _can_be_routed(app: Celery, task: BoundTask) -> bool:

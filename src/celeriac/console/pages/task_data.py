@@ -24,6 +24,7 @@ from celeriac.deadletters import DecodedCall
 from celeriac.pending.states import UNFINISHED
 from celeriac.records import Letter, LetterFilter
 from celeriac.runtime import effective_task_policy
+from celeriac.security.hiding import HIDDEN
 
 _MAX_LETTERS = 20
 _RESULT_MAX_CHARS = 16 * 1024
@@ -66,7 +67,8 @@ class StoredTaskData:
 
         self.described = describe_task(self.pending, letter, self.run)
         self.task = self._find_task_name()
-        self.subject = letter or self.task
+        # A task can be encrypted only because of its workflow. None gets the strictest rule.
+        self.subject = letter or (None if self.described.args == HIDDEN else self.task)
         self.state: str | None = None
         if self.answer:
             self.state = self.answer.state

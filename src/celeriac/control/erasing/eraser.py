@@ -28,6 +28,7 @@ from celeriac.payloads import payload_store_of
 from celeriac.payloads.results import reading_summaries
 from celeriac.payloads.store import NOTE, Note, is_sole_owner
 from celeriac.records import AuditLog, DeadLetterStore, LetterFilter, RunStore
+from celeriac.redaction import shell_quote
 from celeriac.schedule.sending import has_result_backend
 from celeriac.steps.journals.administration import find_unfinished
 from celeriac.units import format_count
@@ -35,6 +36,7 @@ lazy from celeriac.plan import Plan
 
 #: The time in which a task's events reach the history. A worker and the recorder each gather them for a moment.
 _RECORDING_DELAY_S = 2.0
+_MAX_LISTED_IDS = 100
 
 
 class ErasureResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,6 +86,18 @@ def erase(
         return result
 
 
+def _describe_unrecorded(targets: Targets) -> list[str]:
+    ids = sorted(targets.unrecorded - targets.ids)
+    if not ids:
+        return []
+    listed = " ".join(map(shell_quote, ids[:_MAX_LISTED_IDS]))
+    rest = ", and repeat this erasure for the others" if len(ids) > _MAX_LISTED_IDS else ""
+    return [
+        f"The history has missed {format_count(len(ids), 'finished task')}, whose results may have this key. "
+        f"Erase again once those have expired, or run `celeriac erase {listed}`{rest}."
+    ]
+
+
 class _Erasure:
     def __init__(self, plan: Plan, app: Celery, targets: Targets) -> None:
         self._plan = plan
@@ -96,7 +110,7 @@ class _Erasure:
         return ErasureResult(
             erased=tuple(sorted(targets.erasable() - targets.unknown)),
             cancelled=tuple(sorted(targets.erasable() & targets.waiting)),
-            unreached=tuple(dict.fromkeys([*targets.gaps, *left])),
+            unreached=tuple(dict.fromkeys([*targets.gaps, *_describe_unrecorded(targets), *left])),
             unknown=tuple(sorted(targets.erasable() & targets.unknown)),
         )
 

@@ -17,6 +17,7 @@ class Targets:
         ids: All of the tasks, including the `waiting`, the `left` and the `unknown` ones.
         left: Those that cannot be erased yet, each with the rest of a sentence that says why.
         unknown: The given ids that no store has.
+        unrecorded: The succeeded tasks that the history lacks, so that their keys are unknown.
         groups: The groups to which each of them, or one of its later steps, belongs.
         later_steps: The ids of the steps that follow each of them in its workflow.
         parents: The task that has sent each of them, where that is known.
@@ -30,6 +31,7 @@ class Targets:
     waiting: set[str] = field(default_factory=set)
     left: dict[str, str] = field(default_factory=dict)
     unknown: set[str] = field(default_factory=set)
+    unrecorded: set[str] = field(default_factory=set)
     groups: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     later_steps: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     parents: dict[str, str] = field(default_factory=dict)
@@ -55,6 +57,7 @@ class Targets:
         self.ids |= later.ids
         self.waiting |= later.waiting & later.ids
         self.unknown &= later.unknown
+        self.unrecorded &= later.unrecorded
         self.gaps += later.gaps
 
     def with_later_steps(self, task_ids: Collection[str]) -> set[str]:

@@ -176,6 +176,7 @@ def _stuck_task_finding(
         subject=Subject("task", run.task_id),
         remedies=remedies,
         commands=(cancel,) if remedies else (),
+        quoted_step=calls[0].position,
     )
 
 

@@ -45,6 +45,12 @@ def render_preformatted(text: str) -> str:
     return str(format_html("{}<p>… and {} characters more.</p>", beginning, f"{omitted_chars:,}"))
 
 
+def render_arguments(text: str, *, can_reveal_more: bool) -> str:
+    """Render arguments, with the link that reveals them if they are masked and the user may do that."""
+    link = render_link("?reveal=true", "Reveal stored values") if can_reveal_more else ""
+    return str(format_html("{}{}", render_preformatted(text), link))
+
+
 def render_truncated_line(text: str) -> str:
     """Render text on one line of limited width, with more of it in a tooltip."""
     text = redact_and_escape_text(text)

@@ -65,6 +65,7 @@ class Run(models.Model):
     attempts = models.IntegerField()
 
     objects = _EmptyQuerySetManager()
+    is_revealed = False
 
     class Meta:
         managed = False
@@ -77,7 +78,9 @@ class Run(models.Model):
     @cached_property
     def seen(self) -> Any:
         """The recorded run, as far as the user may see it."""
-        return self.privacy.visible(self.stored, self.stored.run.description.task, is_revealed=True)
+        return self.privacy.visible(
+            self.stored, self.stored.run.description.task, is_revealed=self.is_revealed
+        )
 
 
 class OutboxRow(models.Model):
