@@ -7,9 +7,11 @@ and the command line registers a function that loads the app, so that all of the
 import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-lazy from celeriac.plan.model import Plan
+if TYPE_CHECKING:
+    from celeriac.plan.model import Plan
+
 
 Settings = Mapping[str, Any]
 

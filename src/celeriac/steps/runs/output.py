@@ -11,13 +11,16 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from itertools import count, pairwise, takewhile
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from celeriac.steps.journals.claimed_journal import ClaimedJournal
 from celeriac.steps.journals.documents import Entry, Output, Ranges
-lazy from celeriac.steps.runs.scopes import Scope
+
+if TYPE_CHECKING:
+    from celeriac.steps.runs.scopes import Scope
 
 _LAST_SERIAL = 2**62
 #: For one run, the latest step that the current coroutine or thread has begun in each of its scopes.

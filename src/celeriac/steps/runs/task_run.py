@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from copy import deepcopy
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 from kombu.serialization import loads, prepare_accept_content
@@ -19,7 +19,9 @@ from celeriac.plan import Policy
 from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.steps.journals.claiming import DeliveredCall
 from celeriac.steps.runs.output import OutputLedger
-lazy from celeriac.steps.runs.run import ResumableRun
+
+if TYPE_CHECKING:
+    from celeriac.steps.runs.run import ResumableRun
 
 #: On a request: the number of retries that the task had used when it last made progress.
 FORGIVEN_FIELD = "celeriac_forgiven_retries"
