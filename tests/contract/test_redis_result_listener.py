@@ -7,6 +7,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from uuid import uuid4
 
 import pytest
 from celery import Celery, uuid
@@ -171,6 +172,11 @@ def test_no_subscription_remains_after_a_result_arrives(app, client, eventually)
     assert app.AsyncResult("done").get(timeout=60) == 1
     key = app.backend.get_key_for_task("done")
     eventually(lambda: client.pubsub_numsub(key) == [(key, 0)])
+
+
+def test_result_whose_id_is_a_uuid_arrives(app):
+    task_id = uuid4()
+    assert app.AsyncResult(task_id).get(60, on_interval=finish_once_subscribed(app, str(task_id), 1)) == 1
 
 
 def test_result_can_be_awaited_again_after_a_timeout(app):

@@ -64,21 +64,6 @@ def all_tasks_of_canvases(signatures: object) -> Iterator[Mapping[str, Any]]:
                 pending += map(parts.get, ("tasks", "header", "body"))
 
 
-def remove_bodies_from_headers(signature: Any) -> None:
-    """Remove the copies of their body from the headers of the chords in a canvas that will be sent later.
-
-    Before Celery 5.7, each header task has one, so a message grows with the product of the sizes of nested headers.
-    Celery adds them again when it sends a header.
-    """
-    if isinstance(signature, CHAIN):
-        for step in signature.tasks:
-            remove_bodies_from_headers(step)
-    elif isinstance(signature, CHORD) and isinstance(signature.tasks, group):
-        for part in (signature.tasks, *signature.tasks.tasks):
-            part["options"].pop("chord", None)
-        remove_bodies_from_headers(signature.body)
-
-
 def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
     """List the rest of a task's chain in a header, for a worker that refuses to deserialize the body."""
     chain = body[2].get("chain") if isinstance(body, tuple) else None

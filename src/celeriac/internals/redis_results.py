@@ -24,7 +24,7 @@ class ResultConsumer(asynchronous.BaseResultConsumer):
         self._get_key_for_task = self.backend.get_key_for_task
 
     def resolve_if_overlooked(self, results: Iterable[Any], meta: dict[str, Any]) -> None:
-        """Give results their task's outcome. Before 5.7, Celery tracks only one result object for each task id."""
+        """Give results their task's outcome. Celery misses one whose id is not text, such as a `UUID`."""
         for result in results:
             if not result._cache:
                 result._maybe_set_cache(meta)
@@ -68,10 +68,7 @@ class RedisBackend(stock.RedisBackend):
 
     def connection_parameters_for(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
         """Return the connection parameters for a URL, starting from those in Celery's settings."""
-        # Before 5.7, Celery refuses TLS settings with a redis:// URL, although kombu accepts them for the broker.
-        tls = {name: value for name, value in defaults.items() if name.startswith("ssl_")}
-        others = {name: value for name, value in defaults.items() if name not in tls}
-        return {**tls, **super()._params_from_url(url, others)}
+        return super()._params_from_url(url, defaults)
 
     @override
     def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:

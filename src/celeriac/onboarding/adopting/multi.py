@@ -3,9 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from celery.apps.multi import NamespacedOptionParser
-
-from celeriac.internals.multi import NodeOptionsParser
+from celery.apps.multi import MultiParser, NamespacedOptionParser
 
 #: The subcommands of `celery multi` that start workers.
 _STARTING = ("start", "restart")
@@ -31,7 +29,7 @@ def expand_multi_command(words: Sequence[str]) -> list[MultiNode]:
     if not words or words[0] not in _STARTING:
         return []
     options: Any = NamespacedOptionParser(list(words[1:]))
-    parser: Any = NodeOptionsParser()
+    parser: Any = _Parser()
     try:
         options.parse()
         if not options.values or (options.values[0].isdigit() and int(options.values[0]) > _MAX_NODES):
@@ -39,7 +37,7 @@ def expand_multi_command(words: Sequence[str]) -> list[MultiNode]:
         # Celery takes an unexpanded variable for a node, although it may hold options.
         variables = [value for value in options.values if value.startswith("$")]
         options.values = [value for value in options.values if value not in variables] or variables[:1]
-        nodes = [_describe_node(*node) for node in parser.parse(options)]
+        nodes = list(parser.parse(options))
     except KeyError, ValueError, IndexError:
         return []
     groups: dict[tuple[str, ...], list[str]] = {}
@@ -51,6 +49,13 @@ def expand_multi_command(words: Sequence[str]) -> list[MultiNode]:
     ]
 
 
-def _describe_node(name: str, options: Mapping[str, str | None], rest: str) -> MultiNode:
+def _describe_node(
+    name: str, _command: str, _append: str, options: Mapping[str, str | None], rest: str
+) -> MultiNode:
     arguments = [word for flag, value in options.items() for word in (flag, value) if word is not None]
     return MultiNode(name.partition("@")[0], (*arguments, *rest.split()[1:]))
+
+
+class _Parser(MultiParser):
+    #: Celery's own class would create the directories for pid and log files.
+    Node: Any = staticmethod(_describe_node)
