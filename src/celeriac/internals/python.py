@@ -3,13 +3,16 @@
 import functools
 import gc
 import threading
+from importlib import import_module
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 __all__ = [
     "cached_property",
+    "pass_to_subprocesses",
     "restart_listener",
     "suspended_frames",
+    "target_of_lazy_import",
     "thread_of_listener",
     "would_lose_cancellation",
 ]
@@ -39,6 +42,17 @@ else:
                 vars(instance)[self.attrname] = value
                 return value
             return vars(instance).setdefault(self.attrname, value)
+
+
+def target_of_lazy_import(lazy_import: object) -> str:
+    """Return the dotted name of what a lazy import will load, without loading it. Only its `repr` shows that."""
+    return repr(lazy_import).split("'")[1]
+
+
+def pass_to_subprocesses(name: str, value: object) -> None:
+    """Add a value to the settings that `multiprocessing` copies to each process that this one starts."""
+    process: Any = import_module("multiprocessing").current_process()
+    process._config[name] = value
 
 
 def would_lose_cancellation(frame: FrameType) -> bool:
