@@ -53,10 +53,12 @@ def parallel(method):
         return pool.map(abs, [-1]) + list(executor.map(abs, [-2]))
 
 @shared_task(name="shop.orphan")
-def orphan():
-    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("fork")) as executor:
-        Path("pids").write_text(f"{os.getpid()} {executor.submit(os.getpid).result()}")
-        time.sleep(600)
+def orphan(method):
+    executor = ProcessPoolExecutor(1, mp_context=multiprocessing.get_context(method))
+    pid = executor.submit(os.getpid).result()
+    working = executor.submit(time.sleep, 600)
+    Path("pids").write_text(f"{os.getpid()} {pid}")
+    working.result()
 
 @shared_task(name="shop.wait")
 def wait():
@@ -127,19 +129,63 @@ def test_async_task_runs_after_another_exceeded_its_time_limit(start, redis_serv
     assert result.get(60) == result.id
 
 
+def start_orphan(shop, app, method):
+    """Return the process of a task, and the one that it has started with `multiprocessing`."""
+    app.send_task("shop.orphan", [method])
+    pids = shop.folder / "pids"
+    return [
+        psutil.Process(int(pid))
+        for pid in eventually(lambda: pids.exists() and pids.read_text().split(), within=60)
+    ]
+
+
+def wait_until_ended(process):
+    def has_ended():
+        try:
+            return process.status() == psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return True
+
+    eventually(has_ended, within=60)
+
+
 @executors("processes", full=["prefork"])
-def test_task_can_use_multiprocessing_and_its_children_end_with_the_slot(start, executor):
-    shop, _, app = start(executor, "concurrency = 1")
-    for method in ("fork", "spawn"):
+def test_task_can_use_multiprocessing(start, executor):
+    _, _, app = start(executor, "concurrency = 1")
+    for method in ("fork", "forkserver", "spawn"):
         assert app.send_task("shop.parallel", [method]).get(60) == [1, 2]
 
-    app.send_task("shop.orphan")
-    pids = shop.folder / "pids"
-    slot, child = map(
-        psutil.Process, map(int, eventually(lambda: pids.exists() and pids.read_text().split()))
-    )
+
+@pytest.mark.full(except_for=["forkserver-processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_process_pool_of_a_task_ends_with_its_worker(start, executor, method):
+    shop, worker, app = start(executor, "concurrency = 1")
+    slot, child = start_orphan(shop, app, method)
+    # A stopped worker cannot end the child for its slot.
+    psutil.Process(worker.pid).suspend()
     slot.kill()
-    eventually(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, within=60)
+    try:
+        wait_until_ended(child)
+    finally:
+        worker.signal(signal.SIGKILL)
+
+
+@executors("processes", full=["prefork"])
+def test_soft_time_limit_ends_a_process_of_an_earlier_fork_server(start, executor):
+    shop, _, app = start(executor, "concurrency = 1")
+    app.send_task("shop.parallel", ["forkserver"]).get(60)
+    slot, child = start_orphan(shop, app, "forkserver")
+    slot.send_signal(signal.SIGUSR1)
+    wait_until_ended(child)
+
+
+@executors("processes", full=["prefork"])
+def test_worker_forks_although_deprecation_warnings_are_errors(start, executor):
+    _, _, app = start(
+        executor, "concurrency = 1", files=["finish"], PYTHONWARNINGS="error::DeprecationWarning"
+    )
+    assert app.send_task("shop.wait").get(60) == "finished"
 
 
 @executors("threads", full=["prefork", "processes", "gevent"])
