@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable, Collection
 from functools import lru_cache, partial, wraps
+from itertools import takewhile
 from types import FrameType
 from typing import Any
 
@@ -183,6 +184,11 @@ def stop_copying_settings(
     for attribute in attributes:
         if attribute not in kept and _was_set_after_binding(task_class, attribute):
             setattr(task_class, attribute, None)
+
+
+def declared_attributes(holder: object) -> dict[str, object]:
+    """Return the own attributes of a task or a class, without those that binding has copied from the app's settings."""
+    return dict(takewhile(lambda item: item[0] != "__bound__", vars(holder).items()))
 
 
 def task_registry(app: Any) -> Any:

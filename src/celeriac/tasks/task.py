@@ -15,13 +15,7 @@ from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.awaited_sends import warn_if_awaited
 from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
-from celeriac.tasks.policy import (
-    REQUEST,
-    STRATEGY,
-    copy_policy_to_task_attributes,
-    effective_policy,
-    reporting_wrong_types,
-)
+from celeriac.tasks.policy import REQUEST, STRATEGY, set_policy
 from celeriac.tasks.running import wrap_task_run
 from celeriac.tasks.script_names import warn_of_script_name
 from celeriac.tasks.sending import is_plain_call, send_with_policy
@@ -31,9 +25,8 @@ class Task(celery.Task):
     """A Celery task that follows a policy, and becomes a dead letter when it fails permanently.
 
     Attributes:
-        policy: The policy declared in code, as in `@celeriac.task(policy=Policy(retry=Retry(limit=5)))`. It
-            replaces the base class's policy. Once the task is bound to its app, this includes the plan's entry, which
-            takes precedence field by field.
+        policy: The policy declared in code, as in `@celeriac.task(policy=Policy(retry=Retry(limit=5)))`. Once
+            the task is bound to its app, this includes the settings of its base classes and of the plan.
     """
 
     abstract = True
@@ -52,8 +45,7 @@ class Task(celery.Task):
         """Apply the policy when Celery binds the task to its app."""
         super().on_bound(app)  # type: ignore[no-untyped-call]
         if cls.name:
-            with reporting_wrong_types(cls.name, cls.policy):
-                copy_policy_to_task_attributes(cls, effective_policy(app, cls.name, cls.policy))
+            set_policy(app, cls)
 
     @override
     def retry(

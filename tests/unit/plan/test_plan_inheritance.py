@@ -10,14 +10,20 @@ import pytest
 
 from celeriac.errors import PlanError
 from celeriac.plan import Plan, Policy, Retry, TaskResults, Unique, check, policy_for
-from celeriac.plan.check import check_inheritance
+from celeriac.plan.check import check_code_with_entries, check_inheritance
+from celeriac.plan.inheritance import Statement
 from celeriac.plan.reading import plan_from_mapping
+from celeriac.plan.tables.partial import written_settings
 
 ORDERED = '[tasks."bank.*"]\nkey = "account"\nconcurrency = 1\nordered = true\n'
 
 
 def read(text: str) -> Plan:
     return plan_from_mapping(tomllib.loads(text), Path(), {})
+
+
+def with_code(plan: Plan, task: str, declared: Policy) -> Policy:
+    return plan.entries.combine(task, [Statement(written_settings(declared))]).policy
 
 
 def errors_in(text: str) -> list[PlanError]:
@@ -52,7 +58,7 @@ def test_retry_is_inherited_key_by_key_even_if_a_key_has_its_default_value():
     """)
     declared = Policy(retry=Retry(limit=5, on=("OSError",)))
     cap = timedelta(seconds=9)
-    assert plan.entries.policy_for("a", declared).retry == Retry(limit=3, cap=cap, on=("OSError",))
+    assert with_code(plan, "a", declared).retry == Retry(limit=3, cap=cap, on=("OSError",))
     assert policy_for(plan, "b").retry == Retry(limit=None, jitter=False, cap=cap)
 
 
@@ -73,13 +79,12 @@ def test_false_switches_off_a_setting_of_an_entry_or_of_the_code():
         [tasks."*"]
         concurrency = 2
         rates = { tokens = "9/s", requests = "1/s" }
-        [tasks."a*"]
-        retry = false
         [tasks.ab]
+        retry = false
         concurrency = false
         rates = { requests = false }
     """)
-    assert plan.entries.policy_for("ab", Policy(retry=Retry())) == Policy(rates={"tokens": "9/s"})
+    assert with_code(plan, "ab", Policy(retry=Retry())) == Policy(rates={"tokens": "9/s"})
 
 
 def test_the_position_of_another_key_is_not_inherited():
@@ -125,7 +130,7 @@ def test_a_narrower_entry_must_repeat_merging_or_switch_it_off(line):
 
 def test_merging_in_the_code_needs_no_repetition():
     plan = read('[tasks."*"]\npriority = 1\n[tasks.a]\npriority = 2')
-    assert plan.entries.policy_for("a", Policy(unique=Unique())).unique == Unique()
+    assert with_code(plan, "a", Policy(unique=Unique())).unique == Unique()
 
 
 def test_globs_that_only_overlap_are_refused_once_a_task_matches_both():
@@ -162,3 +167,40 @@ def test_a_mistake_is_reported_only_for_the_entry_that_has_it():
 
 def test_a_key_that_only_narrower_entries_use_is_not_reported_as_unused():
     assert check(read('[tasks."a.*"]\nkey = "x"\n[tasks."a.b"]\nconcurrency = 1')) == []
+
+
+RENAMED = '[tasks."pay.charge"]\nformer_names = ["bill.charge"]\n'
+
+
+def errors_of_rename(text: str) -> list[PlanError]:
+    return check_code_with_entries(read(text), {"pay.charge": ()})
+
+
+@pytest.mark.parametrize("broadest", ["", '[tasks."*"]\nconcurrency = 9\n'])
+@pytest.mark.parametrize("line", ["concurrency = 1", 'rate = "1/s"', "unique = {}"])
+def test_a_renamed_task_must_repeat_the_limits_of_a_glob_that_it_leaves(broadest, line):
+    setting = line.partition(" ")[0]
+    text = f'{broadest}[tasks."bill.*"]\npriority = 1\n{line}\n{RENAMED}'
+    (error,) = errors_of_rename(text)
+    assert error.code == "PLAN-940"
+    assert f'add {line} to [tasks."pay.charge"]' in error.fix
+    assert errors_of_rename(text + line) == errors_of_rename(f"{text}{setting} = false") == []
+
+
+def test_a_renamed_task_may_get_its_limits_from_another_glob():
+    globs = '[tasks."bill.*"]\nconcurrency = 1\n[tasks."pay.*"]\nconcurrency = 2\n'
+    assert errors_of_rename(globs + RENAMED) == []
+
+
+def test_a_rename_in_the_code_does_not_drop_encryption():
+    plan = Plan(tasks={"bill.*": Policy(encrypt=True)})
+    renamed = {"former_names": ("bill.charge",)}
+    assert plan.entries.combine("pay.charge", [Statement(renamed)]).policy.encrypt
+    (error,) = check_code_with_entries(plan, {"pay.charge": [Statement(renamed)]})
+    assert (error.code, error.at) == ("PLAN-940", 'Plan.tasks["bill.*"].encrypt')
+    assert check_code_with_entries(plan, {"pay.charge": [Statement(renamed | {"encrypt": True})]}) == []
+
+
+def test_code_cannot_leave_the_order_of_a_shared_limit():
+    errors = check_code_with_entries(read(ORDERED), {"bank.report": [Statement({"ordered": False})]})
+    assert [error.code for error in errors] == ["PLAN-726"]

@@ -17,12 +17,19 @@ from celeriac.events import emit
 from celeriac.flow.merging.equality import UnclearEquality
 from celeriac.message.arguments import is_position_in_doubt, position_of
 from celeriac.plan import Plan, Policy, matching_task_pattern
-from celeriac.plan.check import check_inheritance, check_missing_keys, check_policies, check_unused_limits
+from celeriac.plan.check import (
+    check_code_with_entries,
+    check_inheritance,
+    check_missing_keys,
+    check_policies,
+    check_unused_limits,
+)
 from celeriac.plan.inheritance import MERGING_SETTINGS
 from celeriac.plan.report import raise_errors
 from celeriac.protocols import BoundTask
 from celeriac.runtime import find_runtime
 from celeriac.security import message_guard_of
+from celeriac.tasks.declarations import statements_in_code
 from celeriac.tasks.policy import apply_policy
 from celeriac.tasks.stages import policy_of
 
@@ -52,6 +59,8 @@ def find_policy_problems(app: Celery) -> list[PlanError]:
     problems += _find_unencrypted_results(app, tasks)
     if (runtime := find_runtime(app)) is not None:
         problems += check_inheritance(runtime.plan, tasks)
+        code = {name: statements_in_code(task) for name, task in tasks.items()}
+        problems += check_code_with_entries(runtime.plan, code)
         problems += _find_mistakes_beyond_entries(app, runtime.plan, tasks)
         if not any(problem.severity == "error" for problem in problems):
             problems += check_missing_keys(

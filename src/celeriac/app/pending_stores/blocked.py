@@ -225,14 +225,15 @@ class BlockedTaskStore(BlockedTasks):
         message = task.message
         kind, subject = self._names.parse_permit_queue_name(task.stored.limit)
         blocked_by, key, due_at = None, message.key or "", None
+        policy = self._context.policy_for_task(message.name)
         if kind == "limit" and subject not in self._plan.limits:  # One key's share of the limit.
-            blocked_by = self._context.policy_for_task(message.name).limit or subject
+            blocked_by = policy.limit or subject
         elif kind in ("limit", "limit_rate", "paused"):
             blocked_by = subject
         elif kind == "task":
-            blocked_by = self._plan.entries.counting_entry(message.name, "concurrency")
+            blocked_by = self._plan.entries.counting_entry(message.name, "concurrency", policy)
         elif kind == "task_rate":
-            blocked_by = self._plan.entries.rates_entry(message.name)
+            blocked_by = self._plan.entries.rates_entry(message.name, policy)
         elif kind in ("after", "event") and message.after:
             blocked_by, due_at = (
                 parse_dependency_header_item(message.after[0])[1],
