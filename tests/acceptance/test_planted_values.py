@@ -40,8 +40,7 @@ notify = ["${{SHOP_ALERTS}}"]
 [tracing]
 endpoint = "http://127.0.0.1:{port}"
 
-[sentry]
-dsn = "http://public@127.0.0.1:{port}/7"
+{sentry}
 
 [tasks."shop.*"]
 key = "customer"
@@ -56,7 +55,7 @@ retry = {{ limit = 1, backoff = "10ms", on = ["builtins.ValueError"] }}
 key = "rows.customer"
 batch = {{ size = 2, wait = "1h" }}
 [tasks."shop.KIND.sync"]
-unique = {{}}
+unique = {{ key = "*" }}
 concurrency = 1
 rate = "100/s"
 """.replace("KIND", kind)
@@ -114,8 +113,8 @@ def run(kind, value, customer):
         echo.delay(value * 1000, customer),
         echo.apply_async((value, customer), countdown=0.1),
         sync.delay(value, customer),
-        (echo.s(value, customer) | echo.s()).delay(),
-        chord([echo.s(value, customer), echo.s(value, customer)], echo.s()).delay(),
+        (echo.s(value, customer) | plain.s()).delay(),
+        chord([echo.s(value, customer), echo.s(value, customer)], plain.s()).delay(),
         *(save.delay({"customer": customer, "note": value}) for _ in range(2)),
         order.delay(value, customer),
     ]
@@ -150,14 +149,28 @@ def store_settings(request, store: str) -> str:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.full(except_for=["sqlite"])
-@pytest.mark.parametrize("store", ["sqlite", "redis", "postgres"])
-def test_values_reach_no_outlet_and_are_erased_from_every_store(request, project, eventually, store):
+@pytest.mark.parametrize(
+    "store",
+    [
+        "sqlite",
+        pytest.param("sqlite", marks=pytest.mark.typical, id="typical"),
+        pytest.param("redis", marks=pytest.mark.full),
+        pytest.param("postgres", marks=pytest.mark.full),
+    ],
+)
+def test_values_reach_no_outlet_and_are_erased_from_every_store(
+    request, project, eventually, store, is_typical
+):
     with running_http_receiver() as receiver:
         environ = {"SHOP_KEYS": new_key(), "SHOP_ALERTS": f"http://127.0.0.1:{receiver.port}/alerts"}
         shop = project(tasks=TASKS, environ=environ)
         (shop.folder / "large").mkdir()
         settings = {"stores": store_settings(request, store), "port": receiver.port}
+        # The typical application sets up Sentry itself.
+        settings["sentry"] = (
+            "" if is_typical else f'[sentry]\ndsn = "http://public@127.0.0.1:{receiver.port}/7"'
+        )
+        own_reports = shop.write("sentry.jsonl", "")
         plan = read_plan(
             shop.write("celeriac.toml", PLAN.format(folder=shop.folder, **settings)), environ=environ
         )
@@ -168,7 +181,7 @@ def test_values_reach_no_outlet_and_are_erased_from_every_store(request, project
         assert sender.returncode == 0, sender.stderr
 
         def reports() -> bytes:
-            return b"".join(receiver.bodies("/api/7/envelope/"))
+            return own_reports.read_bytes() + b"".join(receiver.bodies("/api/7/envelope/"))
 
         eventually(lambda: b"shop.sealed.fail" in reports() and b"no stock" in reports())
         eventually(lambda: len(json.loads(shop.celeriac("dead", "list", "--json").stdout)) == 6, every=1)

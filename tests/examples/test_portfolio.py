@@ -600,7 +600,7 @@ def test_payloads_are_encrypted_and_only_the_site_and_workers_may_send(
         )
         assert {each["task"] for each in listed} == {"apps.main.tasks.backup_data"}
         # The one that was sent has run: it says there is no such message.
-        eventually(lambda: "send_notification" in site.manage("celeriac", "why", sent), within=WITHIN_S)
+        eventually(lambda: f"send_notification[{sent}]" in worker.log, within=WITHIN_S)
         assert not (site.folder / "var/backups").exists() or not any((site.folder / "var/backups").iterdir())
     finally:
         site.close()
