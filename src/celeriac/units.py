@@ -69,15 +69,18 @@ def parse_typed_time(text: str, zone: tzinfo | None, *, direction: int) -> float
     """Convert a time that an operator has typed to epoch seconds. Return None if the text is invalid.
 
     Args:
-        text: A duration ("2h" or "2 hours"), a time of day ("18:00"), or a date and time ("2026-11-20T18:00").
+        text: "now", a duration ("1h30m" or "2 hours"), a time of day ("18:00"), or a date and time.
         zone: The time zone for values without an offset. None means this host's.
         direction: 1 if durations and times of day refer to the future, -1 if they refer to the past.
     """
+    if text == "now":
+        return time.time()
     duration = text
     if words := _DURATION_IN_WORDS.fullmatch(text):
         duration = words[1] + words[2][0]
     with suppress(ValueError):
-        return time.time() + direction * parse_duration(duration).total_seconds()
+        parts = re.split(r"(?<=[a-z]) *(?=[0-9])", duration)
+        return time.time() + direction * sum(parse_duration(part).total_seconds() for part in parts)
     try:
         if _CLOCK_TIME.fullmatch(text):
             return _nearest_time_of_day(text, zone, direction).timestamp()

@@ -6,17 +6,12 @@ from typing import Any
 from starlette.datastructures import Headers
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 
+from celeriac.control.actions.submissions import OUTAGES
 from celeriac.errors import (
-    BrokerUnavailable,
     CeleriacError,
     ConsoleError,
-    ConsoleUnavailable,
-    CoordinationUnavailable,
     NotAllowed,
-    RecordsUnavailable,
 )
-
-_UNAVAILABLE = (BrokerUnavailable, ConsoleUnavailable, CoordinationUnavailable, RecordsUnavailable)
 
 
 def not_found_error(subject: str, page: str) -> ConsoleError:
@@ -53,7 +48,7 @@ def http_status_for_error(error: CeleriacError) -> int:
         return HTTPStatus.FORBIDDEN
     if error.is_not_found:
         return HTTPStatus.NOT_FOUND
-    if isinstance(error, _UNAVAILABLE):
+    if isinstance(error, OUTAGES):
         return HTTPStatus.SERVICE_UNAVAILABLE
     return HTTPStatus.BAD_REQUEST
 

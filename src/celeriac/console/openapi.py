@@ -31,6 +31,7 @@ _ACTION_RESULT_SCHEMA = {
     "type": "object",
     "properties": {
         "said": {"type": "string"},
+        "ok": {"type": "boolean", "description": "False if the action has done less than was asked for."},
         "at": {"type": "string", "description": "The page that shows the outcome."},
         "data": {},
     },
@@ -82,6 +83,7 @@ def _describe_get_operation(page: PageRoute, schema: dict[str, Any]) -> dict[str
 
 def _describe_post_operation(action: ActionRoute) -> dict[str, Any]:
     fields = {name: {"description": text} for name, text in action.fields.items()}
+    fields["_once"] = {"description": "A unique text. Repeating a request that has one changes nothing."}
     body = {"content": {"application/json": {"schema": {"type": "object", "properties": fields}}}}
     return {
         "summary": action.summary,

@@ -9,6 +9,7 @@ import pytest
 from applications.console import app_of, keep, letter
 from celeriac.control.access.audit import read_audit_log
 from celeriac.control.deadletters.replayer import DeadLetterReplayer
+from celeriac.deadletters import CallEdit
 from celeriac.plan import Console, Policy, Schedule
 from support.waiting import eventually
 
@@ -186,3 +187,66 @@ def test_loser_of_two_replays_of_a_group_is_told_that_it_was_overtaken(console, 
     page = client.post(f"/failures/{group['id']}/replay", json={}).json()["at"]
 
     eventually(lambda: "Another action had already replayed or discarded 1 task" in client.get(page).text)
+
+
+def test_added_key_is_trimmed_and_keeps_its_other_value(console):
+    client = console(tasks={"shop.*": Policy(key="source", rate="9/s", concurrency=2)})
+    for typed in ({"key": "41", "rate": "1/s"}, {"key": "41 ", "concurrency": "5"}):
+        assert submit(client, client.get("/limits").text, "Add key", **typed).status_code == 303
+    assert "CONSOLE-983" in submit(client, client.get("/limits").text, "Add key", key="41").text
+    (group,) = client.get("/limits", headers=JSON).json()["groups"]
+    assert [(it["key"], it["own_rate"], it["own_concurrency"]) for it in group["parts"]] == [("41", "1/s", 5)]
+
+
+def test_pause_of_an_unused_key_says_so(console):
+    reply = console().post("/pauses", json={"kind": "key", "name": "acme"}).json()
+    assert (reply["ok"], reply["said"]) == (False, 'Paused key "acme". No task with this key was found.')
+
+
+def test_discard_spares_an_edit_that_its_form_has_not_shown(console):
+    client = console()
+    keep(client.plan, letter(1))
+    stale = client.get("/tasks/task-0001").text
+    client.app.state.site.context.letters.edit("letter-0001", CallEdit(args=[{"sku": 1}]))
+    refusal = submit(client, stale, "Discard").text
+    assert "CONSOLE-981" in refusal
+    assert submit(client, refusal, "Discard").status_code == 303
+
+
+def test_schedule_is_deleted_only_as_it_was_shown_and_an_edit_names_its_skip(console):
+    client = console()
+    fields = {"name": "s", "task": "shop.import_row", "args": [1], "every": "1h"}
+    client.post("/schedules", json=fields)
+    stale = client.get("/schedules/s").text
+    client.post("/schedules/s/skip", json={})
+    assert (
+        "It will skip the run at" in client.post("/schedules", json=fields | {"every": "61m"}).json()["said"]
+    )
+    refusal = submit(client, stale, "Delete").text
+    assert "CONSOLE-984" in refusal
+    assert submit(client, refusal, "Delete").status_code == 303
+    assert "Asia/Tokyo" in client.post("/schedules", json=fields | {"timezone": "Tokyo"}).text
+
+
+@pytest.mark.parametrize(("text", "delay_s"), [("now", 0), ("1h30m", 5400), ("1h 30m", 5400)])
+def test_task_is_rescheduled_to_now_or_by_several_units(console, text, delay_s):
+    client = console()
+    app_of(client.plan).send_task("shop.other", task_id="a", countdown=86400)
+    before = time.time()
+    due_at = client.post("/tasks/a/reschedule", json={"eta": text}).json()["data"]["due_at"]
+    assert before - 1 <= due_at - delay_s <= time.time()
+
+
+def test_viewer_reads_outcomes_and_refusals_in_the_audit_log(console):
+    client = console(console=Console(auth="ann:word-1,vic:word-2", roles={"ann": "admin"}))
+    client.auth = ("ann", "word-1")
+    client.post("/pauses", json={"kind": "key", "name": "zoe"})
+    client.post("/tasks/replay", json={"q": "zoe"})
+    eventually(lambda: read_audit_log(client.plan)[1:])
+    client.auth = ("vic", "word-2")
+    client.post("/queues/low/pause", json={})
+    assert [entry["outcome"] for entry in client.get("/audit", headers=JSON).json()["entries"]] == [
+        "refused, because the user lacks the permission",
+        "0 of 0 tasks, 0 failures",
+        "paused",
+    ]

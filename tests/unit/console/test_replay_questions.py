@@ -73,6 +73,19 @@ def test_a_bulk_replay_skips_the_warned_tasks_and_then_asks_about_them(client):
     assert states(client) == ["replayed", "replayed"]
 
 
+def test_held_task_is_never_replayed_without_the_edit_of_its_group(client):
+    [group] = client.get("/failures", headers=JSON).json()["faults"]["faults"]
+    form = f"/failures/{group['id']}/edit"
+    path = client.post(form, json={"set": "kwargs.source=new"}).json()["at"]
+    page = finished(client, path).text
+    assert ("Replay anyway" in page, f'href="{form}"' in page) == (False, True)
+    assert "CONSOLE-980" in client.post(f"{path}/replay", json={}).text
+    assert "Edit and replay them anyway" in client.get(form).text
+    finished(client, client.post(form, json={"set": "kwargs.source=new", "anyway": True}).json()["at"])
+    assert states(client) == ["replayed", "replayed"]
+    assert b'"new"' in client.app.state.site.context.letters.find("letter-0001").body
+
+
 def test_the_api_holds_back_the_warned_tasks_of_a_bulk_replay(client):
     finished(client, client.post("/tasks/replay", json={"all": True}).json()["at"])
     assert states(client) == ["waiting", "replayed"]

@@ -79,12 +79,25 @@ def test_another_page_or_other_input_acts_again(consoles):
 @pytest.mark.parametrize(
     ("path", "field"), [("/tasks/task/replay", "letter"), ("/tasks/task/tell", "releases")]
 )
-def test_form_acts_once_although_the_back_button_has_loaded_a_newer_state(consoles, path, field):
+def test_same_button_acts_again_on_a_changed_state(consoles, path, field):
     calls = []
     client, _ = consoles(counting(calls))
     submit(client, path, **{field: "1"})
     submit(client, path, **{field: "2"})
-    assert len(calls) == 1
+    assert len(calls) == 2
+
+
+def test_only_an_action_that_has_just_succeeded_is_green(console):
+    client = console()
+    for page_id, is_green in (("first", True), ("first", False), ("second", False)):
+        response = submit(client, page_id=page_id)
+        assert ('class="notice good flash"' in client.get(response.headers["location"]).text) == is_green
+
+
+def test_api_request_with_an_id_acts_once(consoles):
+    calls = []
+    replies = [client.post("/send", json={"_once": "a"}).json() for client in consoles(counting(calls))]
+    assert ([reply["ok"] for reply in replies], len(calls)) == ([True, False], 1)
 
 
 def test_second_click_waits_for_the_running_action(consoles):
@@ -107,7 +120,7 @@ def test_second_click_waits_for_the_running_action(consoles):
 
 @pytest.mark.parametrize(("kind", "tries"), [(ConsoleError, 3), (ConsoleUnavailable, 1)])
 def test_refused_form_can_be_tried_again_but_one_in_doubt_cannot(consoles, monkeypatch, kind, tries):
-    monkeypatch.setattr("celeriac.console.submissions.REQUEST_TIMEOUT_S", 0)
+    monkeypatch.setattr("celeriac.control.actions.submissions._WAIT_S", 0)
     calls = []
 
     def run(*_):

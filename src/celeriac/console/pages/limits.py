@@ -23,6 +23,7 @@ from celeriac.console.page import (
 )
 from celeriac.console.problems import awaited_call_buttons
 from celeriac.control.actions.skipping import AwaitedCall
+from celeriac.control.listing.filters import TaskQuery
 from celeriac.control.policies import limits, pausing
 from celeriac.control.policies.breakers import reset_breaker
 from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups
@@ -171,7 +172,9 @@ def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> Acti
     if states == {"closed"}:
         return ActionResult(f'Circuit breaker "{name}" was already closed.', "/limits", is_outdated=True)
     scope = "" if key is None else " for that key"
-    return ActionResult(f'Closed circuit breaker "{name}"{scope}. {note or ""}'.strip(), "/limits")
+    return ActionResult(
+        f'Closed circuit breaker "{name}"{scope}. {note or ""}'.strip(), "/limits", is_partial=bool(note)
+    )
 
 
 def reset_listed_breaker(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -179,7 +182,7 @@ def reset_listed_breaker(context: ConsoleContext, request: PageRequest) -> Actio
     context.invalidate_cache()
     breaker = find_breaker(context, request.path["id"])
     note = reset_breaker(context.plan, breaker.name, context.app, breaker.key)
-    return ActionResult(f"Closed the circuit breaker. {note or ''}".strip(), "/limits")
+    return ActionResult(f"Closed the circuit breaker. {note or ''}".strip(), "/limits", is_partial=bool(note))
 
 
 def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -190,13 +193,27 @@ def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> 
         request.form.get("rate", "").strip(),
     )
     key = _requested_key(context, request)
+    is_added = request.bool_parameter("adds")
+    if is_added:
+        key = (key or "").strip()
+        if not (concurrency or rate):
+            raise ConsoleError(
+                "CONSOLE-983", "The key has no value of its own. Nothing was changed.", fix="fill in a value"
+            )
     unreached = limits.override_limit(
-        context.plan, context.app, name, concurrency, rate or None, key, replaces=True
+        context.plan, context.app, name, concurrency, rate or None, key, replaces=not is_added
     )
-    note = unreached or ""
     done = "Changed" if concurrency or rate else "Reset"
-    scope = " for that key" if key else ""
-    return ActionResult(f'{done} limit "{name}"{scope}. {note}'.strip(), "/limits")
+    scope = f" for {_describe_target(context, request, 'key', key)}" if key else ""
+    return ActionResult(
+        f'{done} limit "{name}"{scope}. {unreached or ""}'.strip(), "/limits", is_partial=bool(unreached)
+    )
+
+
+def _describe_target(context: ConsoleContext, request: PageRequest, kind: str, name: str) -> str:
+    if kind == "key" and context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+        return "that key"
+    return f'{kind} "{name}"'
 
 
 def _requested_key(context: ConsoleContext, request: PageRequest) -> str | None:
@@ -217,7 +234,16 @@ def _requested_key(context: ConsoleContext, request: PageRequest) -> str | None:
 def pause_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Pause a task or a key."""
     kind, name = request.form.get("kind", "task"), request.form.get("name", "").strip()
-    return pause_target(context, request, kind, name, "/limits")
+    result = pause_target(context, request, kind, name, "/limits")
+    # The answer would confirm a guess of a hidden key.
+    if kind != "key" or context.privacy_rules_for(request.actor).forbids_revealing_arguments():
+        return result
+    found = context.cached_read(
+        ("key in use", name), lambda: context.search.search_page(TaskQuery(key=name), 1)
+    ).value
+    if found is None or found.tasks:
+        return result
+    return result._replace(message=f"{result.message} No task with this key was found.", is_partial=True)
 
 
 def pause_target(
@@ -242,7 +268,8 @@ def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionR
     if len(targets) != 1:
         raise not_found_error("This pause", "Limits page")
     pausing.resume(context.plan, context.app, targets)
-    return ActionResult("Resumed.", "/limits")
+    kind, _, name = targets[0].partition(":")
+    return ActionResult(f"Resumed {_describe_target(context, request, kind, name)}.", "/limits")
 
 
 SECTION = ConsoleSection(
@@ -274,6 +301,7 @@ SECTION = ConsoleSection(
                 "concurrency": "The number of concurrent tasks.",
                 "rate": 'A rate such as "100/m".',
                 "key": "Change the limit of only this key.",
+                "adds": "If true, the key is trimmed, and omitted values keep their overrides.",
                 "key_id": "Instead of a key that is hidden, its `key_id` on the Limits page.",
             },
         ),

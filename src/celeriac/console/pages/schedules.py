@@ -29,14 +29,14 @@ from celeriac.control.history import lifecycle_state
 from celeriac.control.scheduling.occurrences import Occurrence, read_run_state
 from celeriac.control.scheduling.origins import describe_origin
 from celeriac.control.scheduling.schedules import ScheduleReport, open_schedule_service
-from celeriac.errors import CeleriacError, ScheduleError, SecurityError
+from celeriac.errors import CeleriacError, ConsoleError, ScheduleError, SecurityError
 from celeriac.message.description import TaskDescription
 from celeriac.message.user_data import Masked, Public
 from celeriac.pending.states import state_word
 from celeriac.plan import Schedule
 from celeriac.plan.kinds import parse_struct_docstring, table_fields_by_name
 from celeriac.records import FINAL, RunFilter
-from celeriac.units import format_count, format_duration
+from celeriac.units import format_count, format_duration, format_time_in_zone
 
 _UPCOMING, _RECENT_RUNS, _PAGE_SIZE = 3, 10, 50
 _DESCRIPTIONS = parse_struct_docstring(Schedule).fields
@@ -235,11 +235,15 @@ def set_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     with open_schedule_service(context.app()) as service:
         is_changed = service.set(name, Schedule(task=task, **keys), replaces=replaces)
         reason = service.why_unsent()
+        reports = service.existing_reports([name])
     done = "Saved" if previous is None or replaces else "Replaced"
     said = f'{done} schedule "{name}".' if is_changed else f'Schedule "{name}" is unchanged.'
     if reason:
         said += f" However, {reason}."
-    return ActionResult(said, _page_path(name), {"is_changed": is_changed})
+    skips = [format_time_in_zone(at, report.zone) for report in reports for at in report.skips]
+    if skips:
+        said += f" It will skip the run at {', and at '.join(skips)}."
+    return ActionResult(said, _page_path(name), {"is_changed": is_changed}, is_partial=bool(reason or skips))
 
 
 def _expected_set_at(request: PageRequest) -> float | None:
@@ -254,6 +258,14 @@ def _read_set_at(context: ConsoleContext, name: str) -> float | None:
 def delete_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Delete a stored schedule."""
     name = request.path["schedule"]
+    shown = request.past_time_parameter("replaces")
+    if shown is not None and _read_set_at(context, name) not in (None, shown):
+        raise ConsoleError(
+            "CONSOLE-984",
+            f'Schedule "{name}" was changed after this form was opened. Nothing was deleted.',
+            fix="review the schedule first",
+            is_outdated=True,
+        )
     with open_schedule_service(context.app()) as service:
         if not service.delete(name):
             raise service.unknown_schedule_error(name)
@@ -299,7 +311,9 @@ def run_schedule_now(context: ConsoleContext, request: PageRequest) -> ActionRes
     """Send a schedule's task now, in addition to its regular runs."""
     with open_schedule_service(context.app()) as service:
         task_id = service.run_now(request.path["schedule"], force=request.bool_parameter("force"))
-    return ActionResult("Sent.", task_page_path(task_id), {"task_id": task_id})
+    return ActionResult(
+        f'Sent a run of "{request.path["schedule"]}".', task_page_path(task_id), {"task_id": task_id}
+    )
 
 
 def backfill_schedule(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -311,11 +325,16 @@ def backfill_schedule(context: ConsoleContext, request: PageRequest) -> ActionRe
         found = service.backfill(name, start, end, again=again, force=force)
     sent = [it.task_id for it in found if it.is_selected and it.task_id]
     said = f"Sent {len(sent)} of {format_count(len(found), 'past occurrence')}."
+    if not found:
+        said = f'Nothing was sent, because "{name}" has no past occurrence from {start} to {end}.'
     if left := Counter(state_word(it.state) for it in found if not it.is_selected):
         counts = ", ".join(f"{count} {state}" for state, count in left.items())
         said += f" Left out: {counts.replace('unknown', 'that may have run')}."
     return ActionResult(
-        said, task_page_path(sent[0]) if len(sent) == 1 else _page_path(name), {"occurrences": found}
+        said,
+        task_page_path(sent[0]) if len(sent) == 1 else _page_path(name),
+        {"occurrences": found},
+        is_partial=not sent,
     )
 
 
@@ -405,7 +424,13 @@ SECTION = ConsoleSection(
     ],
     [
         ActionRoute("/schedules", "schedule", set_schedule, "Create or replace a stored schedule", _FIELDS),
-        ActionRoute("/schedules/{schedule}/delete", "schedule", delete_schedule, "Delete a stored schedule"),
+        ActionRoute(
+            "/schedules/{schedule}/delete",
+            "schedule",
+            delete_schedule,
+            "Delete a stored schedule",
+            {"replaces": "If given, nothing happens unless this is the schedule's `set_at`."},
+        ),
         ActionRoute(
             "/schedules/{schedule}/run",
             "run",

@@ -12,6 +12,7 @@ from celeriac.console.page import (
     ConsoleSection,
     PageRequest,
 )
+from celeriac.console.pages.approvals import digest_ids
 from celeriac.console.pages.task import task_page_path
 from celeriac.console.pages.task_data import StoredTaskData
 from celeriac.control import cancelling
@@ -46,18 +47,21 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     elif outcome.count > 1:
         message = cancelling.describe_cancellation(outcome)
     elif outcome.count:
-        message = "Cancelled."
+        message = f"Cancelled task {task_id}."
     else:
         message = "The task had already finished." if outcome.ended else "No queue or worker has this task."
     is_outdated = not (outcome.count or outcome.compensating)
-    return ActionResult(" ".join([message, *outcome.unseen]), task_page_path(task_id), outcome, is_outdated)
+    is_partial = bool(outcome.told or outcome.unseen)
+    return ActionResult(
+        " ".join([message, *outcome.unseen]), task_page_path(task_id), outcome, is_outdated, is_partial
+    )
 
 
 def skip_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Let an ordered key continue without the call that it is waiting for."""
     task_id = request.path["task"]
     skipping.skip(context.plan, context.app(), [task_id])
-    return ActionResult("Skipped. Its key continues.", task_page_path(task_id))
+    return ActionResult(f"Skipped task {task_id}. Its key continues.", task_page_path(task_id))
 
 
 def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
@@ -76,8 +80,8 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
             fix="send eta, args or kwargs",
         )
     outcome = rescheduling.reschedule(context.plan, context.app(), task_id, due_at=due_at, change=change)
-    when = "" if due_at is None else f" It is due in {format_elapsed_seconds(due_at - time.time())}."
-    return ActionResult(f"Rescheduled.{when}", task_page_path(task_id), outcome)
+    when = "" if due_at is None else f" It is due in {format_elapsed_seconds(max(due_at - time.time(), 0))}."
+    return ActionResult(f"Rescheduled task {task_id}.{when}", task_page_path(task_id), outcome)
 
 
 def _require_approval(context: ConsoleContext, request: PageRequest) -> Approval:
@@ -113,8 +117,14 @@ def tell_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
                 f"The event would now release {len(ids):,} tasks, not {shown:,}. Nothing was changed.",
                 fix="review the waiting tasks, and then answer again",
             )
+        if request.form.get("released_ids", digest_ids(ids)) != digest_ids(ids):
+            raise ConsoleError(
+                "CONSOLE-982",
+                "The event would now release other tasks than the form has shown. Nothing was changed.",
+                fix="review the waiting tasks, and then answer again",
+            )
         released = tell_event(context.plan, context.app(), approval.event, approval.key, value, ids)
-    message = f"The event was reported, and has released {format_count(released, 'task')}."
+    message = f"The event {approval.event} was reported, and has released {format_count(released, 'task')}."
     return ActionResult(message, task_page_path(approval.id), {"sent": released})
 
 
@@ -141,7 +151,7 @@ def rerun_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
         run,
         anyway=request.bool_parameter("anyway"),
     )
-    return ActionResult("Sent as a new task.", task_page_path(new_id), {"task_id": new_id})
+    return ActionResult(f"Sent a copy of task {task_data.id}.", task_page_path(new_id), {"task_id": new_id})
 
 
 SECTION = ConsoleSection(
@@ -163,6 +173,7 @@ SECTION = ConsoleSection(
             {
                 "value": "What `receive` returns. It is parsed as JSON if possible, and is otherwise a string.",
                 "releases": "If given, nothing happens if more tasks than this are waiting for the event and key.",
+                "released_ids": "If given, nothing happens unless the approval still has this `released_ids`.",
                 **_QUESTION,
             },
             stays=True,

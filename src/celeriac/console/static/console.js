@@ -266,12 +266,22 @@
     for (const section of all("details:has(.confirm[open])")) section.open = true;
   }
 
-  // The server acts once on the forms of one page id. Live updates and the Back button must not change that id.
+  // The server acts once on the forms of one page id, so live updates must not change it. After the Back button, the
+  // page shows a newer state and gets a new id. Only a form that sends a task keeps the id of the first visit.
+  const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
   const isRevisit = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
-  const pageId = (isRevisit && history.state?.pageId) || crypto.getRandomValues(new Uint32Array(4)).join("-");
-  history.replaceState({ pageId }, "");
+  const firstPageId = (isRevisit && history.state?.pageId) || randomId();
+  let pageId = randomId();
+  history.replaceState({ pageId: firstPageId }, "");
+  addEventListener("pageshow", ({ persisted }) => { if (persisted) pageId = randomId(); });
   document.addEventListener("submit", ({ target }) => {
-    if (target.elements._once) target.elements._once.value = pageId;
+    const once = target.elements._once;
+    if (once) once.value = "sends" in once.dataset ? firstPageId : pageId;
+  });
+
+  // The second click of a double click may land on the page that the first has loaded. See also console.css.
+  document.addEventListener("click", (event) => {
+    if (event.detail > 1 && event.target.closest("form[method=post] button")) event.preventDefault();
   });
 
   enhance(document.getElementById("main"));

@@ -41,6 +41,7 @@ class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
         accepted: The number of tasks that it has started, by name.
         tasks: The tasks that it is running or has reserved.
         can_resize: Whether its executor can add and remove slots.
+        retiring_slots: The slots that have been removed, and are finishing their tasks.
     """
 
     executor: Public[str | None]
@@ -52,6 +53,7 @@ class WorkerDetails(msgspec.Struct, frozen=True, kw_only=True):
     accepted: dict[str, int]
     tasks: tuple[PendingTask, ...]
     can_resize: bool = True
+    retiring_slots: int = 0
 
 
 def live_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
@@ -125,10 +127,15 @@ def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetai
     pool = stats.get("pool") or {}
     pool_class = pool.get("implementation")
     executor = executor_of_modules(str(pool_class).partition(":")[0])
+    slots = pool.get("max-concurrency")
+    processes = len(pool.get("processes", ()))
+    # After a resize, prefork still reports its initial size as "max-concurrency".
+    if executor.name == "prefork" and processes:
+        slots = processes
     return WorkerDetails(
         executor=pool_class,
-        # After a resize, prefork still reports its initial size as "max-concurrency".
-        slots=len(pool["processes"]) if "processes" in pool else pool.get("max-concurrency"),
+        slots=slots,
+        retiring_slots=max(processes - (slots or 0), 0),
         prefetch=stats.get("prefetch_count"),
         uptime_s=stats.get("uptime"),
         memory_bytes=extra.get("memory_bytes"),
