@@ -178,6 +178,8 @@ def test_a_cancellation_wakes_a_task_that_is_parked_after_it(shop, monkeypatch):
     result = order.delay()
     assert (shop.drain(), shop.ran) == (2, ["refund"])
     result.revoke(terminate=True)
+    assert (shop.drain(), shop.progress(result).cause) == (0, "sleep")
+    cancelling.cancel(shop.plan, shop.app, [result.id], abandon_cleanup=True)
     assert (result.state, shop.progress(result)) == ("REVOKED", None)
 
 

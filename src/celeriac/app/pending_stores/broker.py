@@ -270,7 +270,8 @@ class BrokerPendingStore:
         self, selection: TaskFilter, queue: str | None, revoke: Revoke
     ) -> Iterator[Sequence[str]]:
         """Remove tasks by fetching them. This cannot filter, because requeueing counts as a failed delivery."""
-        if selection != TaskFilter() or not self._capabilities.hands_out:
+        # A task that should be spared becomes a dead letter instead, because it owes a cleanup.
+        if selection != TaskFilter(spared=selection.spared) or not self._capabilities.hands_out:
             raise self._unsupported_operation_error("remove individual tasks from its queues")
         for state in self._nonempty_queues(queue):
             with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:

@@ -165,8 +165,6 @@ class PendingTasks:
         selection: TaskFilter,
         queue: str | None = None,
         on_progress: Callable[[int], object] = _noop_progress_callback,
-        *,
-        coordination_error: CeleriacError | None = None,
     ) -> TaskRemovalResult:
         """Revoke and delete the tasks that `scan` would list.
 
@@ -174,16 +172,12 @@ class PendingTasks:
             selection: The filter by id, name and age.
             queue: Only remove the tasks of this queue.
             on_progress: Called with the size of each batch of removed tasks.
-            coordination_error: If set, the blocked tasks stay, and their store is reported as unavailable.
         """
         app = self._load()
         starts = UnusedStarts(app)
         revoke = make_revoke_callback(app, starts)
         removed: dict[str, None] = {}
         gaps: dict[str, UnavailableStore] = {}
-        if coordination_error is not None:
-            name = self._blocked.name
-            gaps[name] = UnavailableStore(name, tuple(self._blocked.states), coordination_error)
         for _ in range(_MAX_REMOVAL_PASSES):
             count_before = len(removed)
             for store in self.stores:

@@ -10,6 +10,7 @@ lazy from celery import Celery
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action, describe_by_id_or_count
+from celeriac.control.cancelling.stopping import end_dead_tasks
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.coordination.permits import UNLIMITED, PermitHolder, task_id_of_ticket
 from celeriac.errors import FlowError
@@ -23,6 +24,7 @@ from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote
+from celeriac.steps.journals.administration import abandon_cleanups, request_cleanups
 from celeriac.units import format_count
 
 
@@ -97,8 +99,10 @@ def count_waiting_calls(app: Celery, limits: Collection[str]) -> int:
     return sum(usage.parked for usage in usages)
 
 
-def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
-    """Advance the keys that are waiting for these calls. A call is revoked, unless it is a dead letter.
+def skip(plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool = False) -> None:
+    """Cancel the calls for which keys are waiting, and advance those keys even if a call cannot be found.
+
+    A call that owes a cleanup keeps its turn until it has run that, unless `abandon_cleanup` is set.
 
     Raises:
         FlowError: If no ordered key is waiting for one of the calls, if one is running, or if revoking one would
@@ -116,7 +120,15 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str]) -> None:
         unfinished = [task_id for task_id in ids if not held_by_letters.issuperset(turns[task_id])]
         for task_id in unfinished:
             _require_unshared_id(flow.context, task_id, turns[task_id])
+        if abandon_cleanup:
+            abandon_cleanups(flow.context, ids)
+        compensating = request_cleanups(flow, ids)
+        _, problems = end_dead_tasks(plan, app, [task_id for task_id in ids if task_id not in unfinished])
+        if problems:
+            raise FlowError("FLOW-922", problems[0], fix="fix the cause, then skip the call again")
         for task_id in ids:
+            if task_id in compensating:
+                continue
             letters = [hold for hold in holds if flow.holds.limit_of(hold) in turns[task_id]]
             if task_id in unfinished:
                 _revoke(plan, app, task_id)

@@ -12,7 +12,7 @@ from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.cancelling.lookups import find_held_tasks, read_result_state
 from celeriac.control.cancelling.on_workers import WorkerReplies, cancel_on_workers
 from celeriac.control.cancelling.results import CancelResult, with_missed_children
-from celeriac.control.cancelling.stopping import cancel_or_compensate
+from celeriac.control.cancelling.stopping import end_calls
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.control.listing.following import follow_ids
@@ -31,24 +31,25 @@ _CANVAS_SEARCHES = 2
 
 
 def cancel(
-    plan: Plan, app: Celery, ids: Sequence[str], *, is_patient: bool = False, follows: bool = True
+    plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool = False, follows: bool = True
 ) -> CancelResult:
     """Cancel tasks by id, in any state. Wait up to five seconds for running tasks to stop.
 
-    A task that is already running its `on_cancel` functions is ended, unless `is_patient` is set.
+    A task that owes a cleanup runs that first, unless `abandon_cleanup` is set. A dead task's letter is discarded.
     The id of a chain, a group or a chord cancels its unfinished tasks, unless `follows` is false.
 
     Raises:
         BrokerError: If a task may be at the broker, and the broker is unreachable or cannot cancel tasks.
+        CoordinationError: If the decision cannot be stored.
     """
     with (
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
         noting_missed_children() as missed,
     ):
-        cancelled = cancel_or_compensate(plan, app, pending, ids, is_patient=is_patient)
+        cancelled = end_calls(plan, app, pending, ids, abandon_cleanup=abandon_cleanup)
         if follows:
-            cancelled = _cancel_canvases(plan, app, pending, cancelled, is_patient=is_patient)
+            cancelled = _cancel_canvases(plan, app, pending, cancelled, abandon_cleanup=abandon_cleanup)
         verb = "cancelled" if cancelled.is_count_exact else "cancelled at least"
         entry.outcome = f"{verb} {format_count(cancelled.count, 'task')}"
         return with_missed_children(cancelled, missed)
@@ -75,7 +76,7 @@ def hold_back_dead_members(app: Celery, names: Sequence[str]) -> list[str]:
 
 
 def _cancel_canvases(
-    plan: Plan, app: Celery, pending: PendingTasks, result: CancelResult, *, is_patient: bool
+    plan: Plan, app: Celery, pending: PendingTasks, result: CancelResult, *, abandon_cleanup: bool
 ) -> CancelResult:
     """Follow the ids for which no message was found, cancel the tasks that they lead to, and add these to `result`."""
     # A result can be FAILURE or REVOKED while earlier tasks of the canvas are still running.
@@ -105,7 +106,7 @@ def _cancel_canvases(
                 unsent |= tasks.unsent
         revoke_unsent_steps(plan, app, unsent - sent - revoked)
         revoked |= unsent - sent
-        more = cancel_or_compensate(plan, app, pending, sorted(sent - handled), is_patient=is_patient)
+        more = end_calls(plan, app, pending, sorted(sent - handled), abandon_cleanup=abandon_cleanup)
         if more.unknown:
             # Only the history knows these tasks, because their workers have acknowledged them early.
             terminated = _terminate(plan, app, more.unknown)
@@ -164,6 +165,7 @@ def _with_members(result: CancelResult, members: CancelResult) -> CancelResult:
         stopped=result.stopped + members.stopped,
         told=result.told + members.told,
         compensating=result.compensating + members.compensating,
+        discarded=result.discarded + members.discarded,
         unseen=tuple(dict.fromkeys(result.unseen + members.unseen)),
         is_complete=result.is_complete and members.is_complete,
     )

@@ -8,6 +8,7 @@ lazy from celery import Celery
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.acting import audited_action
 from celeriac.control.broker import QueueReport
+from celeriac.control.cancelling.cleanups import sparing_cleanups
 from celeriac.control.cancelling.lookups import find_search_failure, get_queue_report
 from celeriac.control.cancelling.results import PurgeResult, with_missed_children
 from celeriac.errors import BrokerError
@@ -49,24 +50,28 @@ def purge(
     """Remove all tasks of a queue that no worker is holding, from every store, and record them as revoked.
 
     Messages that cannot be revoked are deleted from the broker without a result. SQS keeps its delayed tasks.
+    A task that owes a cleanup stays, and runs only that.
 
     Raises:
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
+        CoordinationError: If the coordination store is unavailable.
     """
     before = get_purgeable_queue_report(plan, app, queue)
     with (
         audited_action(plan, "purge", f"queue {queue}") as entry,
         PendingTasks(plan, lambda: app) as pending,
         noting_missed_children() as missed,
+        sparing_cleanups(app, pending, TaskFilter(), queue) as removable,
     ):
-        removal = pending.remove(TaskFilter(), queue, on_progress)
+        removal = pending.remove(removable, queue, on_progress)
         gaps, broker_gap = (
             list(removal.gaps),
             find_search_failure(pending.broker.name, removal.gaps),
         )
         revoked = len(removal.ids)
         deleted = 0
-        if broker_gap is None or broker_gap.is_unsupported:
+        has_spared_messages = removable.spared and capabilities_of(plan.broker).withdraws
+        if (broker_gap is None or broker_gap.is_unsupported) and not has_spared_messages:
             remaining = pending.broker.purge_queue(queue)
             revoked += remaining.revoked
             deleted = remaining.deleted
@@ -89,6 +94,7 @@ def purge(
         revoked=revoked,
         deleted=deleted,
         held=held,
+        compensating=tuple(sorted(removable.spared)),
         unseen=tuple(unseen),
         is_complete=all(gap.is_unsupported for gap in gaps),
     )

@@ -474,16 +474,39 @@ class DeadLetterService:
         return closing(DeadLetterReplayer(self._app, self._records, self._clock))
 
     def discard(
-        self, ids: Sequence[str], *, dry_run: bool = False, on_progress: Callable[[], object] = lambda: None
+        self,
+        ids: Sequence[str],
+        *,
+        dry_run: bool = False,
+        abandon_cleanup: bool = False,
+        on_progress: Callable[[], object] = lambda: None,
     ) -> LetterOperationResult:
-        """Discard letters permanently, and delete their calls. Their errors remain for `[letters] keep`."""
+        """Discard letters permanently, and delete their calls. Their errors remain for `[letters] keep`.
+
+        A task that owes a cleanup is sent to run that, unless `abandon_cleanup` is set.
+        """
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
         with audited_action(self._plan, "discard", describe_by_id_or_count(tuple(ids), "letter")) as entry:
             discarder = LetterDiscarder(self._plan, lambda: self._app, self._records)
-            outcome = _collect_successes_and_failures(discarder.discard_all(ids), on_progress)
+            results = discarder.discard_all(ids, abandon_cleanup=abandon_cleanup)
+            outcome = _collect_successes_and_failures(results, on_progress)
             entry.outcome = _describe_outcome_for_audit_log("discarded", outcome)
+            self._note_task_names(entry, outcome.done)
             return outcome
+
+    def discard_letters_of_tasks(self, task_ids: Sequence[str]) -> dict[str, CeleriacError | None]:
+        """Discard letters as part of a cancellation. Return each task that had one, with the error that has kept it."""
+        self.record_queued_letters()
+        discarder = LetterDiscarder(self._plan, lambda: self._app, self._records)
+        outcomes: dict[str, CeleriacError | None] = {}
+        for chunk in batched(task_ids, _PAGE_SIZE, strict=False):
+            ids = self._records.ids(LetterFilter(task_ids=chunk, states=("waiting",)))
+            letters = self._records.get_all(ids)
+            for letter_id, error in discarder.discard_all(ids):
+                task_id = str(letters[letter_id].task_id)
+                outcomes[task_id] = outcomes.get(task_id) or error
+        return outcomes
 
     def failure_groups(
         self, limit: int = 50, *, steps: int = 0, step_s: float = 3600.0

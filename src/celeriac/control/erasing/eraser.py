@@ -145,8 +145,8 @@ class _Erasure:
 
     def _cancel_waiting_tasks(self) -> None:
         for chunk in in_chunks(self._targets.erasable() & self._targets.waiting):
-            outcome = cancelling.cancel(self._plan, self._app, chunk, is_patient=True, follows=False)
-            self._leave(outcome.compensating, "is running its on_cancel")
+            outcome = cancelling.cancel(self._plan, self._app, chunk, follows=False)
+            self._leave(outcome.compensating, "is running its cleanup")
             self._leave(outcome.told, "was revoked, but its message has not been removed yet")
             self._targets.gaps += outcome.unseen
 
@@ -158,7 +158,7 @@ class _Erasure:
                 letters.discard(letters.waiting_letter_ids_of_tasks(chunk))
                 for letter in map(letters.find, unresolved):
                     if letter.state != "discarded":
-                        self._leave([letter.task_id or ""], "is being replayed, or is running its on_cancel")
+                        self._leave([letter.task_id or ""], "is being replayed, or is running its cleanup")
             # Without a recorder, the broker still has the letters. This deletes the resolved ones from it.
             letters.record_queued_letters()
 

@@ -125,7 +125,7 @@ def _describe_checkpoints(
     position = describe_position(progress)
     pending = explanation.pending
     if progress.is_cancelling:
-        said = "It has been cancelled, and ends once it has compensated. To end it now, cancel it again."
+        said = "It has been cancelled, and ends once it has cleaned up. To end it now, use `cancel --abandon-cleanup`."
         return replace(explanation, sentence=f"{explanation.sentence} {said}")
     if pending and pending.reason == "event" and progress.cause == "receive":
         return _describe_receive(explanation, pending, progress)

@@ -25,7 +25,7 @@ class Interruption(BaseException):
 
 
 class Cancellation(Interruption):
-    """Unwinds a cancelled task through its `on_cancel` blocks."""
+    """Unwinds a cancelled task through its `on_cancel` and `finally` blocks."""
 
 
 class RetriesExhausted(BaseException):

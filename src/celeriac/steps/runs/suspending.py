@@ -116,7 +116,7 @@ class Waits:
         if (
             self._session.is_open
             and self._session.journal.head.is_cancelling
-            and not self._session.is_compensating
+            and not self._stopper.is_cleaning_up
         ):
             suspension.wait, suspension.parked_for, suspension.wakes = timedelta(), timedelta(), ""
         elif suspension.parked_for and self._parked_at is not None:

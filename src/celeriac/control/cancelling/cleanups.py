@@ -1,0 +1,37 @@
+"""Keeps a removal away from the tasks that owe a cleanup, and has them run it."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+lazy from celery import Celery
+
+from celeriac.app.pending_stores import PendingTasks
+from celeriac.flow import get_flow_control
+from celeriac.pending import TaskFilter
+from celeriac.steps.journals.administration import request_cleanups
+from celeriac.steps.journals.documents import JournalStore
+
+
+@contextmanager
+def sparing_cleanups(
+    app: Celery, pending: PendingTasks, choice: TaskFilter, queue: str | None
+) -> Iterator[TaskFilter]:
+    """Cancel the matching tasks that owe a cleanup, and yield a filter for the others.
+
+    They are woken only after the block, which could otherwise remove the calls that their cleanups make.
+
+    Raises:
+        CoordinationError: If the decision cannot be stored. Nothing has been removed then.
+    """
+    flow = get_flow_control(app)
+
+    def scan_ids() -> Iterator[str]:
+        yield from (task.id for task in pending.scan(choice, queue).tasks)
+
+    owing: list[str] = []
+    if flow.coordination_store_exists():
+        owing = request_cleanups(flow, JournalStore(flow.context).select_stored(scan_ids()), wakes=False)
+    try:
+        yield choice._replace(spared=frozenset(owing))
+    finally:
+        request_cleanups(flow, owing)

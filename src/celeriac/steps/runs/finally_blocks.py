@@ -1,0 +1,83 @@
+"""Finds the `finally` blocks of a running task.
+
+A cancellation must let the steps in such a block run. If the `try` has ended normally, no exception shows that the task
+is in one, so this reads the exception table that Python has compiled for each function on the stack.
+"""
+
+import dis
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType, FrameType
+
+#: The frames from here on belong to the worker, an event loop or a thread, and not to the task.
+_CALLERS_OF_TASKS = ("celeriac.tasks.running", "asyncio.events", "concurrent.futures.thread", "threading")
+#: Their `finally` blocks never contain a step.
+_LIBRARIES = ("celeriac.", "celery.", "contextlib")
+#: A handler with one of these belongs to `except`, `except*` or `with`.
+_OTHER_HANDLERS = frozenset({"CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START"})
+_CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+
+
+def may_reach_finally(task_function: Callable[..., object]) -> bool:
+    """Return whether the task's function, or one through which it has called this, has a `finally` block."""
+    # A coroutine that the task has started does not have the task's function on its stack.
+    own_code = getattr(inspect.unwrap(task_function), "__code__", None)
+    if own_code is not None and _finally_lines(own_code):
+        return True
+    return any(_finally_lines(frame.f_code) for frame in _frames_of_task())
+
+
+def is_in_finally() -> bool:
+    """Return whether the task has called this from a `finally` block, at any depth."""
+    return any(frame.f_lineno in _finally_lines(frame.f_code) for frame in _frames_of_task())
+
+
+def _frames_of_task() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        module = frame.f_globals.get("__name__") or ""
+        if module in _CALLERS_OF_TASKS:
+            return
+        if not module.startswith(_LIBRARIES):
+            yield frame
+        frame = frame.f_back
+
+
+@lru_cache(maxsize=4096)
+def _finally_lines(code: CodeType) -> frozenset[int]:
+    """Return the lines on which a function's `finally` blocks call something."""
+    if not code.co_exceptiontable:
+        return frozenset()
+    bytecode = dis.Bytecode(code)
+    instructions = list(bytecode)
+    handlers: dict[int, int] = {}
+    for entry in bytecode.exception_entries:  # type: ignore[attr-defined]
+        handlers |= dict.fromkeys(range(entry.start, entry.end), entry.target)
+    # The code of each handler has a handler of its own, which identifies it. A bare `except` begins with POP_TOP.
+    starts = {
+        handlers.get(first.offset): first.offset
+        for first, second in pairwise(instructions)
+        if first.opname == "PUSH_EXC_INFO" and second.opname != "POP_TOP"
+    }
+    for instruction in instructions:
+        if instruction.opname in _OTHER_HANDLERS:
+            starts.pop(handlers.get(instruction.offset), None)
+
+    def is_in_block(offset: int) -> bool:
+        while offset in handlers:
+            handler = handlers[offset]
+            # Arriving at the start of a block means coming from its `try`.
+            if handler in starts and offset != starts[handler]:
+                return True
+            offset = handler
+        return False
+
+    lines: set[int] = set()
+    for call in instructions:
+        if call.opname in _CALLS and call.positions is not None and is_in_block(call.offset):
+            first_line = call.positions.lineno or 0
+            lines.update(range(first_line, (call.positions.end_lineno or first_line) + 1))
+    return frozenset(lines)

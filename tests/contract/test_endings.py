@@ -1,0 +1,393 @@
+"""Every reason for ending a call has the same effects, whatever the call's state. A new reason joins `REASONS`."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
+from typing import NamedTuple
+
+import pytest
+from celery.worker import state as worker_state
+
+import celeriac
+from applications.shop import Shop
+from celeriac import CallError, Operator, Policy, Retry, Unique
+from celeriac.control import cancelling
+from celeriac.errors import CoordinationUnavailable
+from celeriac.records import LetterFilter
+from celeriac.steps.journals.documents import JournalStore
+from celeriac.tasks.policy import apply_policies_to_all_tasks
+from faults.failing import failing
+
+UNSTARTED = ("queued", "scheduled", "blocked")
+WAITING = (*UNSTARTED, "suspended", "retrying")
+STATES = (*WAITING, "running", "dead")
+CLEANUPS = ("on_cancel", "finally")
+KINDS = ("plain", "step", "child", "ordered", "unique", *CLEANUPS)
+LATE_RETRY = Retry(limit=1, backoff=timedelta(hours=1), jitter=False)
+
+
+class Reason(NamedTuple):
+    end: Callable[[Shop, str], object]
+    states: tuple[str, ...]
+    kinds: tuple[str, ...] = KINDS
+
+
+def waiting_letters(shop):
+    shop.letters.record_queued_letters()
+    return shop.letters.matching(LetterFilter(states=("waiting",)))
+
+
+def cancel(shop, task_id, **options):
+    return cancelling.cancel(shop.plan, shop.app, [task_id], **options)
+
+
+def cancel_twice(shop, task_id):
+    cancel(shop, task_id)
+    cancel(shop, task_id)
+
+
+def purge(shop, _):
+    return cancelling.purge(shop.plan, shop.app, shop.app.conf.task_default_queue)
+
+
+REASONS = {
+    "cancel": Reason(cancel, STATES),
+    "cancel twice": Reason(cancel_twice, STATES, CLEANUPS),
+    "filter": Reason(lambda shop, _: Operator(shop.app).cancel_matching("job"), WAITING),
+    "purge": Reason(purge, WAITING, tuple(kind for kind in KINDS if kind != "child")),
+    "revoke": Reason(lambda shop, task_id: shop.app.control.revoke(task_id), (*WAITING, "running")),
+    # This is all that `revoke` with a destination does, or one from an app without Celeriac.
+    "worker's memory": Reason(
+        lambda _, task_id: worker_state.revoked.add(task_id), ("queued", "scheduled", "suspended", "retrying")
+    ),
+    "discard": Reason(lambda shop, _: shop.letters.discard(waiting_letters(shop)), ("dead",)),
+    "skip": Reason(
+        lambda shop, task_id: Operator(shop.app).skip(task_id), ("retrying", "dead"), ("ordered",)
+    ),
+}
+CELLS = [
+    (name, state, kind)
+    for name, reason in REASONS.items()
+    for state in reason.states
+    for kind in reason.kinds
+    if (state, kind) != ("retrying", "finally")  # A failure that another step has followed is not retried.
+]
+
+
+@pytest.fixture(
+    params=[
+        "sqlite",
+        pytest.param("redis", marks=pytest.mark.full),
+        pytest.param("postgres", marks=pytest.mark.full),
+    ]
+)
+def shop(request, tmp_path, monkeypatch):
+    broker = "sqlite:///broker.db?durability=relaxed"
+    coordination = "sqlite:///flow.db"
+    if request.param == "redis":
+        server = request.getfixturevalue("redis_server")
+        server.flush()
+        broker = coordination = server.url
+    elif request.param == "postgres":
+        broker = coordination = request.getfixturevalue("postgres_url")
+    # A task that cancels itself cannot stop while it waits for that.
+    monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(cancelling.stopping, "_wait_for_cleanup", lambda *_: [])
+    with closing(Shop(tmp_path, coordination, broker)) as shop:
+        yield shop
+
+
+def settle(shop):
+    for _ in range(2):
+        shop.drain()
+        shop.wake()
+        celeriac.tell("go", app=shop.app)
+    shop.drain()
+
+
+def start_job(shop, state, kind, while_running=None, clean_up=None):
+    """Bring a call of the task "job" to a state, and return the task and the call's id."""
+    clean_up = clean_up or (lambda: shop.note("cleaned"))
+    policy = {
+        "ordered": {"concurrency": 1, "ordered": True},
+        "unique": {"unique": Unique(key="account")},
+    }.get(kind, {})
+    ids = []
+
+    def work():
+        celeriac.step("begin", shop.note, "began")
+        match state:
+            case "running":
+                celeriac.step("middle", lambda: bool(while_running(ids[0])))
+            case "suspended":
+                celeriac.receive("go")
+            case "retrying" | "dead":
+                celeriac.step("middle", shop.fail_once, "tried")
+        celeriac.step("finish", shop.note, "finished")
+
+    def work_in_on_cancel():
+        with celeriac.on_cancel("undo", clean_up):
+            work()
+
+    def work_in_finally():
+        try:
+            work()
+        finally:
+            celeriac.step("release", clean_up)
+
+    @shop.task(policy=Policy(key="account", retry=LATE_RETRY if state == "retrying" else None, **policy))
+    def job(account, is_next=False):
+        if is_next:
+            shop.note("next call")
+        else:
+            {"on_cancel": work_in_on_cancel, "finally": work_in_finally}.get(kind, work)()
+
+    @shop.task
+    def follow():
+        shop.note("next step")
+
+    signature = job.si("acme")
+    if state == "scheduled":
+        signature.set(countdown=3600)
+    elif state == "blocked":
+        signature.set(after=shop.task(lambda: None).apply_async(countdown=3600).id)
+
+    @shop.task
+    def parent():
+        with suppress(CallError, OSError):
+            celeriac.call("job", signature)
+        shop.note("parent went on")
+
+    apply_policies_to_all_tasks(shop.app)
+    if kind == "child":
+        result = parent.delay()
+        shop.deliver()
+        [slot] = [slot for slot in JournalStore(shop.flow.context).slots(result.id) if slot.head]
+        ids += slot.head.awaited_children()[0].ids()
+    elif kind == "step":
+        ids.append((signature | follow.si()).delay().parent.id)
+    else:
+        ids.append(signature.delay().id)
+    if state != "queued":
+        shop.drain()
+    return job, ids[0]
+
+
+@pytest.mark.parametrize(("reason", "state", "kind"), CELLS)
+def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind):
+    end = REASONS[reason].end
+    job, task_id = start_job(shop, state, kind, lambda task_id: end(shop, task_id))
+    if (reason, state) == ("skip", "retrying"):
+        job.delay("acme", is_next=True)
+    if state != "running":
+        end(shop, task_id)
+    settle(shop)
+    assert waiting_letters(shop) == []
+    assert {"finished", "next step"}.isdisjoint(shop.ran)
+    assert shop.ran.count("began") == (state not in UNSTARTED)
+    assert shop.ran.count("cleaned") == (kind in CLEANUPS and state not in UNSTARTED)
+    assert shop.ran.count("parent went on") == (kind == "child")
+    is_discarded = state == "dead" and kind != "on_cancel"
+    assert shop.app.AsyncResult(task_id).state == ("FAILURE" if is_discarded else "REVOKED")
+    job.delay("acme", is_next=True)
+    shop.drain()
+    assert shop.ran[-1] == "next call"
+
+
+@pytest.mark.parametrize("kind", CLEANUPS)
+def test_only_the_explicit_option_abandons_a_cleanup(shop, kind):
+    def clean_up():
+        shop.note("trying")
+        raise ConnectionError
+
+    _, task_id = start_job(shop, "suspended", kind, clean_up=clean_up)
+    for _ in range(2):
+        assert cancel(shop, task_id).compensating == (task_id,)
+        shop.drain()
+    shop.letters.discard(waiting_letters(shop))
+    shop.drain()
+    assert shop.ran == ["began", "trying", "trying", "trying"]
+    assert shop.letters.discard(waiting_letters(shop), abandon_cleanup=True).done
+    settle(shop)
+    assert (len(shop.ran), waiting_letters(shop)) == (4, [])
+
+
+@pytest.mark.parametrize("state", ["suspended", "retrying", "dead"])
+def test_a_cancellation_can_abandon_the_cleanup(shop, state):
+    _, task_id = start_job(shop, state, "on_cancel")
+    assert cancel(shop, task_id, abandon_cleanup=True).ids == (task_id,)
+    settle(shop)
+    assert {"cleaned", "finished"}.isdisjoint(shop.ran)
+    assert waiting_letters(shop) == []
+
+
+@pytest.mark.parametrize("reason", ["cancel", "filter", "purge"])
+def test_a_request_that_cannot_be_stored_fails_and_changes_nothing(shop, reason):
+    _, task_id = start_job(shop, "retrying", "on_cancel")
+    outage = CoordinationUnavailable("COORD-006", "down")
+    with failing(JournalStore, "slots_of_each", outage), pytest.raises(CoordinationUnavailable):
+        REASONS[reason].end(shop, task_id)
+    settle(shop)
+    assert shop.ran[-1] == "finished"
+
+
+def test_a_cancellation_holds_back_a_dead_letter_that_it_could_not_discard(shop, monkeypatch):
+    _, task_id = start_job(shop, "dead", "plain")
+    with monkeypatch.context() as patch:
+        patch.setattr(type(shop.letters), "record_queued_letters", lambda *_: 0)  # A recorder is holding it.
+        cancel(shop, task_id)
+    outcome = shop.letters.replay(waiting_letters(shop))
+    assert (outcome.done, [warning.kind for warning in outcome.warnings]) == ((), ["cancelled"])
+
+
+@pytest.mark.parametrize("action", ["replay", "discard"])
+def test_celerys_purge_leaves_a_cleanup_as_a_dead_letter(shop, action):
+    _, task_id = start_job(shop, "suspended", "on_cancel")
+    celeriac.tell("go", app=shop.app)
+    assert shop.app.control.purge() == 1
+    assert getattr(shop.letters, action)(waiting_letters(shop)).done
+    settle(shop)
+    assert (shop.ran, shop.app.AsyncResult(task_id).state) == (["began", "cleaned"], "REVOKED")
+
+
+@pytest.mark.parametrize("kind", ["unique", "ordered", "child"])
+def test_celerys_purge_releases_what_a_call_holds(shop, kind):
+    job, _ = start_job(shop, "queued", kind)
+    assert shop.app.control.purge() == 1
+    job.delay("acme", is_next=True)
+    shop.drain()
+    assert shop.ran == ["parent went on"] * (kind == "child") + ["next call"]
+
+
+def test_a_call_that_a_newer_one_has_superseded_cleans_up(shop):
+    @shop.task(
+        policy=Policy(retry=LATE_RETRY, unique=Unique(key="account", until="start", on_conflict="replace"))
+    )
+    def job(account, version):
+        with celeriac.on_cancel("undo", shop.note, f"cleaned {version}"):
+            celeriac.step("write", shop.fail_once if version == "old" else shop.note, version)
+
+    old = job.delay("acme", "old")
+    shop.drain()
+    job.delay("acme", "new")
+    shop.drain()
+    shop.wake()
+    shop.deliver()
+    worker_state.revoked.add(old.id)  # The consumer does this for the message that has returned.
+    shop.drain()
+    assert (shop.ran, old.state, waiting_letters(shop)) == (["old", "new", "cleaned old"], "REVOKED", [])
+
+
+def test_a_cleanup_that_fails_with_an_expected_error_leaves_a_dead_letter(shop):
+    @shop.task(throws=(ValueError,))
+    def job():
+        with celeriac.on_cancel("undo", int, "not a number"):
+            celeriac.receive("go")
+
+    result = job.delay()
+    shop.drain()
+    cancel(shop, result.id)
+    shop.drain()
+    assert len(waiting_letters(shop)) == 1
+
+
+def test_a_task_that_fails_before_it_has_returned_to_its_block_still_owes_its_cleanup(shop):
+    @shop.task
+    def job():
+        if shop.ran.count(shop.note("loaded")) == 2:
+            raise ConnectionError
+        with celeriac.on_cancel("undo", shop.note, "cleaned"):
+            celeriac.receive("go")
+
+    job.delay()
+    settle(shop)
+    shop.letters.discard(waiting_letters(shop))
+    shop.drain()
+    assert shop.ran[-1] == "cleaned"
+
+
+def test_discarding_a_failure_that_has_passed_a_finally_block_runs_the_outer_cleanup(shop):
+    @shop.task
+    def job():
+        with celeriac.on_cancel("undo", shop.note, "refunded"):
+            try:
+                celeriac.step("ship", int, "not a number")
+            finally:
+                celeriac.step("release", shop.note, "released")
+
+    job.delay()
+    shop.drain()
+    shop.letters.discard(waiting_letters(shop))
+    shop.drain()
+    assert (shop.ran, waiting_letters(shop)) == (["released", "refunded"], [])
+
+
+def test_discarding_a_failed_step_in_finally_tries_it_again(shop):
+    start_job(shop, "dead", "finally", clean_up=lambda: shop.fail_once("release"))
+    shop.letters.discard(waiting_letters(shop))
+    shop.drain()
+    assert (shop.ran, waiting_letters(shop)) == (["began", "tried", "release", "release"], [])
+
+
+@pytest.mark.parametrize("form", ["last step", "endless loop", "context manager", "coroutine", "handler"])
+def test_a_cancellation_runs_the_steps_in_finally_and_no_others(shop, form):
+    def work():
+        cancel(shop, result.id)
+
+    def release():
+        try:
+            celeriac.step("release", shop.note, "released")
+        except OSError:
+            celeriac.step("alert", shop.note, "alerted")
+
+    def last_step():
+        try:
+            celeriac.step("work", work)
+        finally:
+            release()
+
+    def endless_loop():
+        try:
+            celeriac.step("work", work)
+            while True:
+                celeriac.sleep("rest", "1h")
+        finally:
+            release()
+
+    @contextmanager
+    def machine():
+        celeriac.step("reserve", int)
+        try:
+            yield
+        finally:
+            release()
+
+    def context_manager():
+        with machine():
+            celeriac.step("work", work)
+
+    async def coroutine():
+        try:
+            await asyncio.gather(celeriac.astep("work", work))
+        finally:
+            await celeriac.astep("release", shop.note, "released")
+        await celeriac.astep("publish", shop.note, "published")
+
+    def handler():
+        try:
+            celeriac.step("work", lambda: work() or int("not a number"))
+        except ValueError:
+            celeriac.step("retry", shop.note, "tried again")
+        finally:
+            release()
+
+    def job():
+        {"last step": last_step, "endless loop": endless_loop, "handler": handler}.get(
+            form, context_manager
+        )()
+        celeriac.step("publish", shop.note, "published")
+
+    result = shop.task(coroutine if form == "coroutine" else job).delay()
+    shop.drain()
+    assert (shop.ran, result.state) == (["released"], "REVOKED")
