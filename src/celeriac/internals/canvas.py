@@ -5,9 +5,11 @@ except that their empty groups are kept too: a group finds its app through its m
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from functools import wraps
+from itertools import islice
 from typing import Any
 
-from celery import Celery
+from celery import Celery, uuid
 from celery import canvas as stock
 from celery.canvas import _chain, _chord
 
@@ -45,6 +47,12 @@ def _is_empty_group(signature: object) -> bool:
     return _is_group(signature) and next(_flatten([signature]), None) is None
 
 
+def _has_one_workflow(group: Any) -> bool:
+    """Return whether a group's only member is a chain or a chord."""
+    members = list(islice(_flatten([group]), 2))
+    return len(members) == 1 and members[0].get("subtask_type") in ("chain", "chord")
+
+
 def keep_small_groups(applies_to: Callable[[Celery], bool]) -> None:
     """Make the result of a group a list, whatever its size.
 
@@ -56,6 +64,7 @@ def keep_small_groups(applies_to: Callable[[Celery], bool]) -> None:
     if unroll.__module__ == __name__:
         return
     join_group = canvas.group.__or__
+    send_group = canvas.group.apply_async
     create_chord = canvas._chord.__init__
     prepare_steps = canvas._chain.prepare_steps
 
@@ -69,6 +78,15 @@ def keep_small_groups(applies_to: Callable[[Celery], bool]) -> None:
         if _is_empty_group(other) and not _is_empty_group(self):
             return _chord(self, other, app=self._app)
         return join_group(self, other)
+
+    @wraps(send_group)
+    def send_group_of_any_size(self: Any, *args: Any, **options: Any) -> Any:
+        if not _has_one_workflow(self) or not applies_to(resolve_app_proxy(self.app)):
+            return send_group(self, *args, **options)
+        group_id = options["task_id"] = options.get("task_id") or self.id or uuid()
+        result = send_group(self, *args, **options)
+        # If the only member ends in a group, Celery returns the result of that one.
+        return result if result.id == group_id else self.app.GroupResult(group_id, [result])
 
     def create_chord_with_task_as_body(self: Any, *args: Any, **options: Any) -> None:
         create_chord(self, *args, **options)
@@ -85,6 +103,7 @@ def keep_small_groups(applies_to: Callable[[Celery], bool]) -> None:
     canvas.maybe_unroll_group = unroll_in_other_apps
     canvas._is_empty_group = lambda _: False
     canvas.group.__or__ = join_any_group
+    canvas.group.apply_async = send_group_of_any_size
     canvas._chord.__init__ = create_chord_with_task_as_body
     canvas._chain.prepare_steps = prepare_all_steps
 

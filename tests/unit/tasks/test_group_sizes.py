@@ -131,6 +131,17 @@ def test_a_chord_waits_for_a_header_that_ends_in_the_group(shop, shape, size):
     assert result.get(timeout=5) == [parts.values, "other"]
 
 
+@sizes
+@pytest.mark.parametrize("outer_size", [1, 2])
+def test_a_group_of_workflows_has_one_result_for_each(shop, size, outer_size):
+    parts = Parts(shop, size)
+
+    result = group(parts.first() | parts.group() for _ in range(outer_size)).delay()
+
+    shop.work()
+    assert result.get(timeout=5) == [parts.values] * outer_size
+
+
 @pytest.mark.parametrize("shape", ["task | group", "task | task | group", "other group | group"])
 def test_a_workflow_that_ends_in_an_empty_group_is_unfinished_until_its_tasks_have_run(shop, shape):
     result = SHAPES[shape](Parts(shop, 0)).delay()
