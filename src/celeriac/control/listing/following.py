@@ -106,7 +106,7 @@ def _is_enclosed_by(run: RunRecord, name: str) -> bool:
     stage = _stage_with_id(steps, name)
     if not stage:
         return False
-    # Celery makes no group of one step, so this is the group around the task's own chain.
+    # This is the group around the task's own chain. A later group of one task looks the same.
     if _is_one_task(stage) and stage[0].group_id == name:
         return True
     may_have_more_steps = len(steps) >= MAX_STEPS
