@@ -274,6 +274,7 @@ def test_compose_services_run_as_written_are_healthy_and_drain(
         plan=plan.replace("[metrics]", f'[metrics]\naddress = "127.0.0.1:{port}"').replace("[flower]\n", ""),
         tasks=TASKS,
     )
+    shop.write("web.py", "import celeriac\napp = celeriac.create_app()\n")
     text = (rendered(shop, "compose") / "compose.yaml").read_text()
     services = YAML(typ="safe", pure=True).load(text)["services"]
     assert set(services) == {"web", "recorder", "beat", "metrics"}

@@ -78,6 +78,7 @@ class Way(ABC):
         """Give a folder with the code of a version, as an image or a host has it."""
         project = self._make(tasks=TASKS.replace("VERSION", version))
         project.write("celeriac.toml", PLAN.format(broker=self._broker, folder=project.folder))
+        project.write("web.py", "import celeriac\napp = celeriac.create_app()\n")
         servers = ("CELERY_BROKER_URL", "CELERY_RESULT_BACKEND", "CELERIAC_COORDINATION")
         project.environ.update({**dict.fromkeys(servers, self._broker), "NOTED": str(self._folder / "noted")})
         return project

@@ -38,13 +38,75 @@ def test_check_names_another_app_that_owns_imported_tasks(project, tasks):
 
 
 def test_foreign_apps_and_unknown_tasks_of_a_running_worker_are_explained(project):
-    shop = project(tasks=OTHER_APP + "@other.task\ndef add(): ...\n")
+    shop = project(tasks=OTHER_APP + "@other.task(shared=False)\ndef add(): ...\n")
 
     shop.start_celeriac("worker", "web").wait_for_log("PLAN-245")
 
     # The same worker does not know a task that is added after it has started.
     shop.write("shop_tasks.py", TASKS)
     assert "--reload" in shop.celeriac("send", "shop.add", "1", "2", "--wait", "60").stderr
+
+
+def refusal_by_check_and_worker(shop) -> str:
+    (problem,) = problems(shop)
+    started = shop.celeriac("worker", "web")
+    assert problem["severity"] == "error"
+    assert started.returncode != 0
+    assert problem["code"] in started.stderr
+    assert "Traceback" not in started.stderr
+    return problem["code"]
+
+
+def test_a_task_whose_app_sends_it_to_another_broker_is_refused(project):
+    shop = project(tasks=OTHER_APP + "@other.task\ndef add(): ...\n")
+
+    assert refusal_by_check_and_worker(shop) == "PLAN-245"
+
+
+def test_shared_task_is_refused_if_its_sender_never_loads_the_plan(project):
+    shop = project()
+    shop.write("web.py", "from shop_tasks import add\nadd.delay(1, 2)\n")
+
+    assert refusal_by_check_and_worker(shop) == "PLAN-413"
+
+
+def test_shared_task_is_refused_if_its_calls_would_stay_in_an_unread_queue(project):
+    (problem,) = problems(project(environ={"CELERY_BROKER_URL": "sqlite:///broker.db"}))
+
+    assert (problem["code"], problem["severity"]) == ("PLAN-413", "error")
+
+
+FACTORY = """
+def define(channel):
+    @app.task
+    def notify(user):
+        return channel, app
+"""
+UNNAMED = """
+def audited(function):
+    def wrapper():
+        return function()
+    return wrapper
+
+@celeriac.task
+@audited
+def charge(): ...
+
+@celeriac.task
+@audited
+def refund(): ...
+"""
+
+
+@pytest.mark.parametrize(
+    "tasks", [UNNAMED, FACTORY + 'define("mail"), define("sms")'], ids=["decorator", "factory"]
+)
+def test_two_functions_with_one_name_are_refused(project, tasks):
+    assert refusal_by_check_and_worker(project(tasks=CREATE_APP + tasks)) == "PLAN-945"
+
+
+def test_a_function_that_is_defined_twice_is_not_refused(project):
+    assert problems(project(tasks=CREATE_APP + FACTORY + 'define("mail"), define("mail")')) == []
 
 
 def test_client_app_without_tasks_is_not_reported(project):

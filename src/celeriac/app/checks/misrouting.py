@@ -1,17 +1,21 @@
 """Detection of setups in which tasks are sent to a broker or queue that the plan's workers do not consume."""
 
+import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
-from celery import Celery, Task
+from celery import Celery, Task, bootsteps
 from celery.local import Proxy
 
 from celeriac.errors import PlanError
+from celeriac.events import emit
 from celeriac.internals.celery import has_created_other_app
 from celeriac.plan import Plan
+from celeriac.plan.report import raise_errors
 from celeriac.runtime import Runtime
 
 #: The ways in which a module gives its process the plan's app.
@@ -19,10 +23,24 @@ _CREATES_APP = re.compile(
     rb"celeriac\.(?:create_app|adopt)\(|celeriac\.integrations\.(?:django|flask)"
     rb"|from celeriac(?:\.app)? import (?:\([^)]*|[^\n]*)\b(?:create_app|adopt|load_app)\b"
 )
+_SENDS = re.compile(rb"\.(?:delay|apply_async)\(")
+
+
+def refuse_misrouted_tasks_at_start(app: Celery, plan: Plan) -> None:
+    """Stop the app's worker if the calls of its tasks would reach no worker, and log the warnings."""
+
+    class RoutingStep(bootsteps.Step):
+        def __init__(self, _worker: object, **_: Any) -> None:
+            problems = [*check_tasks_owned_by_other_apps(app, plan), *check_tasks_without_app(app, plan)]
+            raise_errors(problems)
+            for problem in problems:
+                emit("app", "app.misconfigured", problem=problem)
+
+    app.steps["worker"].add(RoutingStep)
 
 
 def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
-    """Return a warning for each other Celery app that owns tasks in the modules that the plan imports.
+    """Return a problem for each other Celery app that owns tasks in the modules that the plan imports.
 
     Workers run such tasks, but `delay()` publishes them with the other app's broker and routes. The task modules
     must already be imported.
@@ -37,18 +55,34 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
             fix="define the tasks on the plan's app, or call celeriac.adopt() on that app too"
             if plan.app
             else f'set app = "{path}" under [celeriac], or define the tasks with @celeriac.task and remove that app',
-            severity="warning",
+            severity="error" if _sends_past_pools(other, app, plan) else "warning",
         )
         for other, path in other_apps_with_tasks(app, plan).items()
         if path.partition(":")[0] not in pool_modules
     ]
 
 
+def _sends_past_pools(other: Celery, app: Celery, plan: Plan) -> bool:
+    """Return whether the plan imports a task of another app for its pools, whose calls none of them would receive."""
+    is_for_pools = any(
+        task.app is other and task.name in app.tasks
+        for name in plan.imports
+        for task in _tasks_in_module(name)
+    )
+    if not is_for_pools:
+        return False
+    if other.conf.broker_url != app.conf.broker_url:
+        return True
+    consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
+    return not other.conf.task_routes and other.conf.task_default_queue not in consumed
+
+
 def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
-    """Return a warning if the plan's modules use `@shared_task`, and nothing in the project creates an app.
+    """Return a problem if the plan's modules use `@shared_task`, and nothing in the project creates an app.
 
     Celeriac's commands create the app before they import the tasks, but a sender that imports only the tasks gets
-    Celery's fallback app. The task modules must already be imported.
+    Celery's fallback app. That is an error if the project has such a sender, or if the fallback app would find the
+    broker and lose calls without failing. The task modules must already be imported.
     """
     if plan.app is not None or has_created_other_app(app):
         return []
@@ -59,31 +93,50 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
         for name in plan.imports
         if any(task.app is app and not _is_celeriac_task(task) for task in _tasks_in_module(name))
     ]
-    if not modules or _has_module_that_creates_app(plan.folder):
+    sources = dict(_read_project_modules(plan.folder)) if modules else {}
+    if not modules or any(map(_CREATES_APP.search, sources.values())):
         return []
+    finds_broker = bool(os.environ.get("CELERY_BROKER_URL"))
+    destination = "a RabbitMQ on localhost"
+    if finds_broker:
+        destination = 'the queue "celery" of CELERY_BROKER_URL'
+    is_read = finds_broker and any("celery" in pool.queues for pool in plan.pools.values())
+    is_lost = not is_read and (finds_broker or _has_sender(sources, modules))
     return [
         PlanError(
             "PLAN-413",
             "@shared_task does not load the plan. Unless a sender creates the app itself, its delay() goes to "
-            "Celery's default broker, a RabbitMQ on localhost, and `celery -A` finds no app.",
+            f"{destination}, and `celery -A` finds no app.",
             at=", ".join(modules),
             fix="add `import celeriac; app = celeriac.create_app()` above the tasks, or use @celeriac.task",
-            severity="warning",
+            severity="error" if is_lost else "warning",
         )
     ]
 
 
-def _has_module_that_creates_app(folder: Path) -> bool:
-    """Return whether one of the project's modules, such as its web application, creates the app for senders."""
+def _read_project_modules(folder: Path) -> Iterator[tuple[Path, bytes]]:
+    """Yield the source of each of the project's modules, such as its web application, without its tests."""
     paths = list(folder.glob("*.py"))
-    for marker in folder.glob("*/__init__.py"):
+    for marker in (*folder.glob("*/__init__.py"), *folder.glob("src/*/__init__.py")):
         if marker.parent.name != "tests":
             paths += marker.parent.rglob("*.py")
     for path in paths:
         with suppress(OSError):
-            if path.name != "conftest.py" and _CREATES_APP.search(path.read_bytes()):
-                return True
-    return False
+            if path.name != "conftest.py":
+                yield path, path.read_bytes()
+
+
+def _has_sender(sources: Mapping[Path, bytes], task_modules: Sequence[str]) -> bool:
+    """Return whether a module that is neither a test nor a part of the worker imports tasks and sends a call."""
+    files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+    loaded = {Path(file).absolute() for file in files if isinstance(file, str)}
+    names = "|".join(re.escape(module.rpartition(".")[2]) for module in task_modules)
+    imports_tasks = re.compile(rf"^\s*(?:from|import) .*\b(?:{names})\b".encode(), re.MULTILINE)
+    return any(
+        _SENDS.search(source) and imports_tasks.search(source)
+        for path, source in sources.items()
+        if path.absolute() not in loaded and not path.name.startswith("test")
+    )
 
 
 def other_apps_with_tasks(app: Celery, plan: Plan) -> dict[Celery, str]:

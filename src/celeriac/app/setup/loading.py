@@ -9,13 +9,12 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
-from celery import Celery, concurrency, signals
+from celery import Celery, concurrency
 
-from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
+from celeriac.app.checks.misrouting import refuse_misrouted_tasks_at_start
 from celeriac.app.setup.adoption import adopt
 from celeriac.app.setup.factory import create_app
 from celeriac.errors import AppError
-from celeriac.events import emit
 from celeriac.internals.app_lookup import find_app
 from celeriac.internals.celery import has_user_created_app, resolve_app_proxy
 from celeriac.internals.configuration import write_settings
@@ -75,17 +74,13 @@ def load_default_app() -> None:
 
 
 def configure_app_for_worker_pool(app: Celery, plan: Plan, pool: str) -> None:
-    """Apply the pool's settings that have no `celery worker` option, and report misrouted tasks at startup."""
+    """Apply the pool's settings that have no `celery worker` option, and refuse misrouted tasks at startup."""
     if (order := plan.pools[pool].queue_order) is not None:
         options = {**app.conf.broker_transport_options, "queue_order_strategy": order}
         write_settings(app.conf, broker_transport_options=options)
 
-    def warn_of_misrouted_tasks(**_: Any) -> None:
-        for problem in (*check_tasks_owned_by_other_apps(app, plan), *check_tasks_without_app(app, plan)):
-            emit("app", "app.misconfigured", problem=f"{problem.code} {problem.message} Fix: {problem.fix}")
-
     if plan.pools[pool].app is None:
-        signals.worker_ready.connect(warn_of_misrouted_tasks, weak=False)
+        refuse_misrouted_tasks_at_start(app, plan)
 
 
 def _import_celery_app(path: str, plan: Plan) -> Celery:
