@@ -9,3 +9,8 @@ from pathlib import Path
 
 # The benchmarks use the tests' servers and helpers, which import each other from that directory.
 sys.path.append(str(Path(__file__).resolve().parents[1] / "tests"))
+
+import os
+
+# Like a test, a benchmark can fill a queue before it starts a worker.
+os.environ["CELERIAC_ISOLATE"] = "false"

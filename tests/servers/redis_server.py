@@ -36,13 +36,13 @@ class RedisServer:
         """Return the URL of database `number` (0 to 15), by which tests can isolate their data."""
         return f"redis://127.0.0.1:{self.port}/{number}"
 
-    def delete_from_all_databases(self, key: str) -> None:
-        """Delete a key wherever it exists, in one round trip."""
+    def delete_from_all_databases(self, *keys: str) -> None:
+        """Delete keys wherever they exist, in one round trip."""
         from redis import Redis
 
         with Redis.from_url(self.url) as client, client.pipeline(transaction=False) as pipeline:
             for number in range(16):
-                pipeline.execute_command("SELECT", number).delete(key)
+                pipeline.execute_command("SELECT", number).delete(*keys)
             pipeline.execute(raise_on_error=False)
 
     def flush(self) -> None:

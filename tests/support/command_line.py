@@ -209,6 +209,7 @@ if __name__ == "__main__":
         sys.stderr.flush()
         os._exit(codes[-1])
 
+    importlib.import_module("offline").resolve_only_local_names()
     preload()
     if fork_for_each_request(socket.socket(fileno=int(sys.argv[1]))):
         codes.append(run_celeriac_command())

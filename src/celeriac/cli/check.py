@@ -18,13 +18,12 @@ from celeriac.cli.plan import load_app_with_tasks
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.units import format_count
 lazy from celeriac.app.checks.caches import find_caches_beside_stores
+lazy from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_servers
 lazy from celeriac.app.checks.ineffective_setups import find_traps
-lazy from celeriac.app.checks.local_files import find_misplaced_files
 lazy from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
 lazy from celeriac.app.checks.policies import find_policy_problems, find_unused_limits
 lazy from celeriac.app.checks.verification import find_unapplied_settings
 lazy from celeriac.app.deployment.store_locations import StoreLocations
-lazy from celeriac.app.deployment.store_record import StoreRecord
 lazy from celeriac.doctor.release_checks.pending_work import ReleaseReport, check_release
 lazy from celeriac.executors.fork_hazards import find_fork_hazards
 lazy from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
@@ -65,6 +64,8 @@ def check_command(
     as_json: bool,
 ) -> int:
     """Check the plan: queues, pools, tasks, schedules, limits.
+
+    It also reports what would refuse a worker or a send, as far as the plan's servers respond. --no-app contacts none.
 
     With --pending, also compare the code with the pending tasks, dead letters and schedules, and with the release that
     the workers have recorded. The verdict is safe, broken or unknown. It only reads.
@@ -139,9 +140,10 @@ def _run_checks(
         release = _check_release(project, problems, ignored_queues, ignored_tasks)
         if release:
             problems += release.errors()
-            problems += find_refused_stores(project.plan_with_reachable_broker())
-    elif can_use_app():
-        problems += _warn_of_former_stores(project)
+            problems += _forecast_refusals(project.plan_with_reachable_broker(), problems)
+    elif can_use_app() and not project.declared_plan.brokers:
+        problems += _warn_of_former_stores(project.plan)
+        problems += _forecast_refusals(project.plan, problems)
     if can_use_app():
         # This comes last, because importing another app adds its shared tasks to the project's.
         problems += _find_problems_of_pool_apps(project)
@@ -190,20 +192,15 @@ def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:
             yield PlanError(error.code, message, at=error.at, fix=error.fix, severity="warning")
 
 
-def _warn_of_former_stores(project: Project) -> list[CeleriacError]:
-    """Return a warning for each former store, and an error for each that the broker still records.
-
-    In a folder where nothing has run, `check` needs no server.
-    """
-    if project.declared_plan.brokers or not project.declared_plan.state_folder.exists():
+def _warn_of_former_stores(plan: Plan) -> list[PlanError]:
+    if not plan.state_folder.exists():
         return []
-    former = [store.as_error("warning") for store in StoreLocations(project.plan).find_former_stores()]
-    return [*former, *find_refused_stores(project.plan)]
+    return [store.as_error("warning") for store in StoreLocations(plan).find_former_stores()]
 
 
-def find_refused_stores(plan: Plan) -> Iterator[CeleriacError]:
-    """Yield what would refuse the plan's processes, according to the broker's record of their stores."""
-    return StoreRecord(plan).find_problems()
+def _forecast_refusals(plan: Plan, known: list[CeleriacError]) -> list[PlanError]:
+    reported = set(map(_identify_problem, known))
+    return [problem for problem in forecast_from_servers(plan) if _identify_problem(problem) not in reported]
 
 
 def _check_release(
@@ -259,7 +256,7 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
             errors if no_app else errors + _find_further_problems(project, errors, _find_problems_if_loadable)
         )
     if no_app:
-        return [*check(plan, installed=True), *find_misplaced_files(plan, None)]
+        return [*check(plan, installed=True), *forecast_from_plan(plan, None)]
     return _find_problems_with_app(project)
 
 
@@ -313,7 +310,7 @@ def _find_problems_with_app(project: Project) -> list[CeleriacError]:
         *check_schedule_arguments(plan, argument_errors),
         *find_time_limits_ignored_by_pools(plan, app),
         *find_limits_that_pools_can_exceed(plan, app),
-        *find_misplaced_files(plan, app),
+        *forecast_from_plan(plan, app),
         *check_tasks_owned_by_other_apps(app, plan),
         *find_unapplied_settings(app),
         *find_traps(app),

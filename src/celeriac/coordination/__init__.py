@@ -45,18 +45,20 @@ __all__ = [
     "LeaseTerm",
     "RateSpec",
     "VersionedValue",
+    "has_forbidden_tables",
     "open_coordination",
     "open_document_reader",
     "tables_exist",
 ]
 
 
-def open_coordination(url: str, folder: Path = Path()) -> Coordination:
+def open_coordination(url: str, folder: Path = Path(), key_prefix: str = "") -> Coordination:
     """Return a coordination store, which connects on first use.
 
     Args:
         url: The URL of a Redis server in any form that `open_redis` accepts, of PostgreSQL, or of an SQLite file.
         folder: The directory against which a relative file path is resolved.
+        key_prefix: The prefix of the keys in Redis, unless the URL has one.
 
     Raises:
         CoordinationError: If the scheme is not supported, or a Redis URL is invalid or lacks its driver.
@@ -66,7 +68,7 @@ def open_coordination(url: str, folder: Path = Path()) -> Coordination:
     # The drivers are optional and slow to import.
     if scheme in REDIS_SCHEMES:
         open_redis(url).close()
-        return RedisCoordination(url)
+        return RedisCoordination(url, key_prefix)
     if scheme in SQL_SCHEMES:
         return SqlCoordination(url, folder)
     raise CoordinationError(
@@ -83,6 +85,26 @@ def open_document_reader(url: str, folder: Path = Path()) -> DocumentReader:
     if scheme.partition("+")[0] == "sqlite":
         return SQLiteDocumentReader((folder / path.removeprefix("/")).absolute())
     return ServerDocumentReader(open_coordination(url, folder))
+
+
+def has_forbidden_tables(url: str) -> bool:
+    """Return whether a PostgreSQL database has a store's tables in a schema that the URL's role may not use.
+
+    Raises:
+        RecordsError: If the URL is invalid.
+        CoordinationUnavailable: If the database is unavailable.
+    """
+    query = (
+        "SELECT EXISTS (SELECT FROM pg_catalog.pg_class "
+        "WHERE relname = %(name)s AND NOT has_schema_privilege(relnamespace, 'USAGE'))"
+    )
+    with open_engine_if_database_exists(url, Path(), "store") as engine:
+        assert engine is not None
+        try:
+            with open_connection(engine, is_atomic=False) as connection:
+                return bool(connection.exec_driver_sql(query, {"name": layout.name}).scalar())
+        except DBAPIError as error:
+            raise _unavailable_error(url, error) from error
 
 
 def tables_exist(url: str, folder: Path = Path()) -> bool:
@@ -102,12 +124,16 @@ def tables_exist(url: str, folder: Path = Path()) -> bool:
                 return inspect(connection).has_table(layout.name)
         except DBAPIError as error:
             if is_transient_database_error(error, engine):
-                raise CoordinationUnavailable(
-                    "COORD-006",
-                    f"the coordination store is unavailable: {outage_reason(error)}.",
-                    at=redacted(url),
-                    fix="start the server, stop the process that locks the file, or free some disk space",
-                ) from error
+                raise _unavailable_error(url, error) from error
             raise CoordinationError(
                 "COORD-007", f"the coordination store failed: {error.orig}.", at=redacted(url)
             ) from error
+
+
+def _unavailable_error(url: str, error: DBAPIError) -> CoordinationUnavailable:
+    return CoordinationUnavailable(
+        "COORD-006",
+        f"the coordination store is unavailable: {outage_reason(error)}.",
+        at=redacted(url),
+        fix="start the server, stop the process that locks the file, or free some disk space",
+    )

@@ -15,14 +15,14 @@ _reported_files: set[Path] = set()
 def warn_if_unloaded_dotenv_sets_other_broker(plan: Plan) -> None:
     """Log a warning, once per process, if an unloaded `.env` beside the plan selects a different broker."""
     path = plan.folder.absolute() / ".env"
-    if path in _reported_files or (intended := read_plan_with_unloaded_dotenv(plan)) is None:
+    if path in _reported_files or (intended := _read_plan_with_unloaded_dotenv(plan)) is None:
         return
     if _absolute_broker_urls(intended) != _absolute_broker_urls(plan):
         _reported_files.add(path)
         emit("app", "app.dotenv_ignored", path=path, theirs=intended.broker, broker=plan.broker)
 
 
-def read_plan_with_unloaded_dotenv(plan: Plan) -> Plan | None:
+def _read_plan_with_unloaded_dotenv(plan: Plan) -> Plan | None:
     """Return the plan as it would be if the `.env` beside it were loaded, or None if there is no such file."""
     path = plan.folder.absolute() / ".env"
     if plan.source is None or not os.path.isfile(path):  # noqa: PTH113 - never raises

@@ -36,6 +36,6 @@ def test_first_send_is_refused_until_the_policy_is_changed(server, tmp_path):
 def test_server_that_is_not_known_to_evict_tasks_passes(server, command):
     server, client = server
     plan = Plan(broker=server.url)
-    assert len(list(find_evicting_servers(plan, 30))) == 1
+    assert len(list(find_evicting_servers(plan, ["broker", "coordination", "results"], 30))) == 1
     client.execute_command(*command.split())
-    assert list(find_evicting_servers(plan, 30)) == []
+    assert list(find_evicting_servers(plan, ["broker", "coordination", "results"], 30)) == []

@@ -9,7 +9,7 @@ from celery import Celery, bootsteps
 from celeriac.backends.sql import SqlBackend
 from celeriac.connections import SQL_SCHEMES
 from celeriac.payloads import payload_store_of
-from celeriac.runtime import flow_of
+from celeriac.runtime import flow_of, start_checks_of
 from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
 lazy from celeriac.app.services.payload_sweeper import PayloadSweeper
@@ -43,11 +43,17 @@ def _payload_chores(app: Celery) -> Iterator[Chore]:
         yield Chore("payloads", PayloadSweeper(app, store).advance, store.settings.grace.total_seconds())
 
 
+def _deployment_chores(app: Celery) -> list[Chore]:
+    checks = start_checks_of(app)
+    return [] if checks is None else checks.list_chores(app)
+
+
 #: Each function returns the chores that an app needs, without connecting.
 CHORE_SOURCES: tuple[Callable[[Celery], Iterable[Chore]], ...] = (
     _result_chores,
     _coordination_chores,
     _payload_chores,
+    _deployment_chores,
 )
 
 

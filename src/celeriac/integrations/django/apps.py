@@ -8,6 +8,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from celeriac.errors import CeleriacError
+from celeriac.integrations.django.deploy_check import run_deploy_check
 from celeriac.integrations.django.project import project_app, run_plan_system_check
 
 
@@ -26,6 +27,7 @@ class CeleriacConfig(AppConfig):
                 with the wrong settings.
         """
         checks.register(run_plan_system_check, "celeriac")
+        checks.register(run_deploy_check, "celeriac", deploy=True)
         # Django 6.0 never imports the module that registers the checks for task backends.
         import_module("django.tasks.checks")
         try:

@@ -19,6 +19,7 @@ from celeriac.onboarding.tutorial.processes import TutorialProcessGroup, exit_if
 from celeriac.onboarding.tutorial.roles import TaskCall, TutorialTasks
 from celeriac.onboarding.tutorial.screen import ContinuePrompt, NonInteractivePrompt, TutorialScreen
 from celeriac.plan import Plan, list_plan_processes
+from celeriac.plan.default_files import note_broker_of_workers
 from celeriac.runtime import runtime_of
 lazy from celeriac.records import Letter
 
@@ -57,6 +58,8 @@ class TutorialSession:
         self.queues = tuple(dict.fromkeys((self.light_queue, self.heavy_queue)))
 
     def __enter__(self) -> Self:
+        # The first step sends a task before it starts a worker.
+        note_broker_of_workers(self.plan)
         return self
 
     def __exit__(

@@ -7,6 +7,8 @@ role may run.
 from collections.abc import Sequence
 from typing import Any
 
+from celeriac.transports.driver import NoteStore
+
 _PREFIX = "celeriac.note."
 _READ = "SELECT name, type FROM {schema}.celeriac_exchanges WHERE name = ANY(%s::text[])"
 _WRITE = (
@@ -16,7 +18,7 @@ _WRITE = (
 _DELETE = "DELETE FROM {schema}.celeriac_exchanges WHERE name = %s"
 
 
-class PostgresNotes:
+class PostgresNotes(NoteStore):
     """Stores notes through a kombu connection. Reading creates no tables."""
 
     def __init__(self, connection: Any) -> None:

@@ -11,23 +11,26 @@ from amqp import Channel  # type: ignore[import-untyped]
 from amqp.exceptions import NotFound  # type: ignore[import-untyped]
 
 from celeriac.internals.python import cached_property
-from celeriac.transports.rabbitmq.identity import declare_token_exchange
+from celeriac.transports.driver import NoteStore
+from celeriac.transports.rabbitmq.identity import declare_token_exchange, read_token
 
 #: The documented permissions for crash counts cover this prefix.
 _PREFIX = "celeriac.started.note."
-#: No note has this value.
-_PROBE = "0"
 
 
-class RabbitMQNotes:
+class RabbitMQNotes(NoteStore):
     """Stores notes through a kombu connection."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
     def read(self, names: Sequence[str]) -> dict[str, str]:
-        values = {name: self._read_one(_PREFIX + name) for name in names}
-        return {name: value for name, value in values.items() if value and value != _PROBE}
+        values = {name: read_token(self._channel, _PREFIX + name) for name in names if self._exists(name)}
+        return {name: value for name, value in values.items() if value}
+
+    def find_missing(self, names: Sequence[str]) -> list[str]:
+        # RabbitMQ logs an error for each value that is read.
+        return [name for name in names if not self._exists(name)]
 
     def write(self, name: str, value: str) -> None:
         self.delete(name)
@@ -36,12 +39,12 @@ class RabbitMQNotes:
     def delete(self, name: str) -> None:
         self._channel.exchange_delete(_PREFIX + name)
 
-    def _read_one(self, exchange: str) -> str | None:
+    def _exists(self, name: str) -> bool:
         try:
-            self._channel.exchange_declare(exchange, "direct", passive=True)
+            self._channel.exchange_declare(_PREFIX + name, "direct", passive=True)
         except NotFound:
-            return None
-        return declare_token_exchange(self._channel, exchange, _PROBE, auto_delete=False)
+            return False
+        return True
 
     @cached_property
     def _channel(self) -> Any:

@@ -3,10 +3,12 @@
 from collections.abc import Sequence
 from typing import Any
 
+from celeriac.transports.driver import NoteStore
+
 _PREFIX = "note:"
 
 
-class SQLiteNotes:
+class SQLiteNotes(NoteStore):
     """Stores notes through a kombu connection. Reading does not create the file."""
 
     def __init__(self, connection: Any) -> None:

@@ -2,27 +2,31 @@
 
 import json
 import shutil
+import time
 import uuid
-from contextlib import ExitStack, closing, nullcontext
-from datetime import timedelta
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import psycopg
 import pytest
-from celery import Celery, chord
+from celery import chord
+from redis import Redis
 
-from celeriac import Plan, Policy, create_app, outbox
+from celeriac import Policy, outbox
+from celeriac.app.checks import process as process_checks
+from celeriac.app.deployment import coordination_claim, store_record
+from celeriac.app.deployment.broker_notes import BrokerNotes, note_name
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
-from celeriac.app.setup.adoption import adopt
 from celeriac.cli.services import _pass_start_checks
 from celeriac.control.policies.pausing import pause
+from celeriac.control.storage import moving
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers, move_coordination
 from celeriac.deadletters import DeadLetterRecorder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import OtherStore, StartRefused
-from celeriac.plan import Queue, Sending
+from celeriac.plan import Queue
 from celeriac.records import DeadLetterStore, LetterFilter
-from celeriac.runtime import start_checks_of
+from support.deployments import PATIENCE, run_chores
 
 slow = pytest.mark.slow
 BROKERS = [
@@ -31,50 +35,7 @@ BROKERS = [
     "postgres",
     *(pytest.param(it, marks=slow) for it in ("cluster", "rabbitmq", "sqs")),
 ]
-#: A check that times out refuses nothing, so a busy machine must not cause that.
-PATIENCE = timedelta(seconds=60)
 LIMITED = {"mail": Policy(concurrency=1)}
-
-
-@pytest.fixture
-def broker(request, tmp_path):
-    """The keys of a plan that select an empty broker."""
-    kind = getattr(request, "param", "redis")
-    if kind == "sqlite":
-        return {"broker": f"sqlite:///{tmp_path}/broker.db"}
-    if kind == "postgres":
-        return {"broker": request.getfixturevalue("postgres_url")}
-    if kind == "cluster":
-        return {"broker": request.getfixturevalue("redis_cluster").space()}
-    if kind == "rabbitmq":
-        return {"broker": request.getfixturevalue("rabbitmq_server").new_vhost()}
-    if kind == "sqs":
-        options = {"region": "us-east-1", "is_secure": False, "queue_name_prefix": f"{uuid.uuid4().hex[:8]}-"}
-        return {
-            "broker": request.getfixturevalue("sqs_server").url,
-            "celery": {"broker_transport_options": options},
-        }
-    return {"broker": request.getfixturevalue("redis_server").database(1)}
-
-
-@pytest.fixture
-def process(broker, redis_server, tmp_path, without_shared_tasks):
-    """Return the app of a new process: `process(role, host=…, **keys)`. A host is a directory."""
-    redis_server.flush()
-    with ExitStack() as apps:
-
-        def start(role=None, *, host="first", is_adopted=False, **keys):
-            folder = tmp_path / host
-            folder.mkdir(exist_ok=True)
-            common = {"name": "shop", "queues": {"default": Queue()}, "sending": Sending(deadline=PATIENCE)}
-            plan = Plan(**{**common, "folder": folder, **broker, **keys})
-            app = adopt(Celery("shop", set_as_current=False), plan) if is_adopted else create_app(plan)
-            apps.enter_context(app)
-            if role is not None:
-                start_checks_of(app).require(app, role, PATIENCE.total_seconds())
-            return app
-
-        yield start
 
 
 @pytest.mark.parametrize("broker", BROKERS, indirect=True)
@@ -85,7 +46,8 @@ def test_process_with_another_server_is_refused_until_the_record_is_replaced(pro
     for role in ("worker", "beat"):
         with pytest.raises(OtherStore, match="CELERIAC_COORDINATION"):
             process(role, coordination=other)
-    sender = process(coordination=other)
+    sender = process(coordination=other, tasks=LIMITED)
+    sender.send_task("plain")
     with pytest.raises(OtherStore):
         sender.send_task("mail")
 
@@ -113,7 +75,7 @@ def test_closed_broker_refuses_new_processes_of_its_plan_only(process):
 def test_sender_with_only_the_brokers_url_is_refused(process, postgres_url):
     process("worker", state=postgres_url)
     with pytest.raises(OtherStore, match="coordination store"):
-        process(host="web").send_task("mail")
+        process(host="web", tasks=LIMITED).send_task("mail")
 
 
 def test_server_keeps_its_identity_at_another_address(process, redis_server, postgres_url):
@@ -156,8 +118,6 @@ def test_check_and_doctor_report_what_would_be_refused(process, project, broker,
 
 
 def test_redis_that_has_restarted_empty_is_accepted(process, redis_server):
-    from redis import Redis
-
     store = redis_server.database(2)
     process("worker", coordination=store)
     with Redis.from_url(store) as client:
@@ -201,10 +161,10 @@ def test_result_is_not_awaited_in_another_hosts_file(process):
 @slow
 @pytest.mark.parametrize("broker", ["rabbitmq", "sqs"], indirect=True)
 def test_policy_needs_a_named_store_if_the_broker_cannot_be_one(process):
-    process("worker")
+    process("worker", environment="production")
     with pytest.raises(StartRefused, match=r'(?s)PLAN-860.*mail.*coordination = "sqlite:///'):
-        process("worker", tasks=LIMITED)
-    process("worker", tasks=LIMITED, coordination="sqlite:///.celeriac/records.db")
+        process("worker", tasks=LIMITED, environment="production")
+    process("worker", tasks=LIMITED, environment="production", coordination="sqlite:///.celeriac/records.db")
 
 
 @slow
@@ -321,28 +281,67 @@ def test_move_closes_an_idle_broker_and_a_move_back_opens_it(process, broker, re
 
 def test_deployment_recovers_from_a_lost_records_file(process, tmp_path):
     state = "sqlite:///records.db"
-    process("recorder", state=state)
-    shutil.rmtree(tmp_path / "first")
+    process("recorder", host="lost", state=state)
     with pytest.raises(OtherStore, match="celeriac move --forget"):
         process("recorder", state=state)
     assert forget_former_stores(process(state=state).celeriac.plan).replaced == ["[celeriac].state"]
     process("recorder", state=state)
 
 
-def test_developer_may_delete_the_runtime_directory_beside_a_local_broker(process, tmp_path):
-    process("recorder")
-    shutil.rmtree(tmp_path / "first" / ".celeriac")
-    process("recorder")
+def test_worker_that_cannot_read_its_store_leaves_the_record(process, redis_server, monkeypatch):
+    ours, other = redis_server.database(2), redis_server.database(3)
+    process("worker", coordination=ours)
+    with monkeypatch.context() as patch:
+        patch.setattr(store_record, "read_identity", lambda *_: None)
+        process("worker", coordination=other)
+    process("worker", coordination=ours)
     with pytest.raises(OtherStore):
-        process("recorder", host="second")
+        process("worker", coordination=other)
 
 
-def test_deleted_runtime_directory_is_noticed_beside_a_remote_broker(process, tmp_path, monkeypatch):
-    monkeypatch.setattr("celeriac.app.deployment.store_record.has_only_loopback_hosts", lambda _: False)
-    process("recorder")
-    shutil.rmtree(tmp_path / "first" / ".celeriac")
+@pytest.mark.parametrize("broker", BROKERS[1:], indirect=True)
+def test_running_worker_restores_a_lost_record(process, redis_server, monkeypatch):
+    monkeypatch.setattr(coordination_claim, "RENEW_EVERY_S", 0)
+    worker = process("worker", coordination=redis_server.database(2))
+    plan = worker.celeriac.plan
+    with BrokerNotes(plan).open() as notes:
+        for name in ("id", *RECORDED_STORES):
+            notes.delete(note_name(plan, name))
+    run_chores(worker)
+    process("worker", coordination=redis_server.database(2).replace("127.0.0.1", "localhost"))
     with pytest.raises(OtherStore):
-        process("recorder")
+        process("worker", coordination=redis_server.database(3))
+
+
+def test_every_key_has_the_configured_prefix(process, broker):
+    options = {"global_keyprefix": "shop:"}
+    celery = {"broker_transport_options": options, "result_backend_transport_options": options}
+    process("worker", celery=celery, coordination=f"{broker['broker']}?global_keyprefix=shop:")
+    with Redis.from_url(broker["broker"]) as client:
+        assert {key[:5] for key in client.scan_iter()} == {b"shop:"}
+
+
+@pytest.mark.parametrize("broker", BROKERS, indirect=True)
+def test_closed_broker_refuses_a_running_sender(process, monkeypatch):
+    monkeypatch.setattr(process_checks, "_seconds_until_next_look", lambda *_, **__: 0)
+    sender = process()
+    sender.send_task("mail")
+    sender.send_task("mail")
+    StoreRecord(sender.celeriac.plan).close_broker()
+    with pytest.raises(StartRefused, match="APP-860"):
+        sender.send_task("mail")
+    StoreRecord(sender.celeriac.plan).reopen_broker()
+    sender.send_task("mail")
+
+
+def test_move_takes_what_was_sent_before_the_senders_noticed(process, broker, redis_server, monkeypatch):
+    sender = process()
+    sender.send_task("mail")
+    monkeypatch.setattr(
+        moving, "time", SimpleNamespace(time=time.time, sleep=lambda _: sender.send_task("mail"))
+    )
+    plan, new = sender.celeriac.plan, redis_server.database(2)
+    assert move_between_brokers(plan, broker["broker"], new, senders_notice_s=1).queues == {"default": 2}
 
 
 def test_new_coordination_store_is_accepted_after_its_move(process, redis_server):

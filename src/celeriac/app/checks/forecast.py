@@ -1,0 +1,82 @@
+"""The refusals that a plan's processes would meet, found before they are deployed. Nothing is written."""
+
+from collections.abc import Iterator
+from typing import get_args
+
+from celery import Celery
+
+from celeriac.app.checks.local_files import find_stores_on_erased_disk, find_unnamed_coordination_store
+from celeriac.app.checks.startup import Start, find_misplaced_stores, find_unsafe_servers
+from celeriac.app.deployment.broker_notes import TIMEOUT_S
+from celeriac.app.deployment.coordination_claim import CoordinationClaim
+from celeriac.app.deployment.queue_owners import QueueOwners
+from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
+from celeriac.errors import PlanError, Severity, StartRefused
+from celeriac.plan import Plan
+from celeriac.plan.default_files import ends_before_broker, is_development, store_named
+from celeriac.plan.stores import StoreName
+from celeriac.runtime import Role, start_checks_of
+
+
+def forecast_from_plan(plan: Plan, app: Celery | None) -> list[PlanError]:
+    """Return the refusals that follow from the plan and from this host. This needs no server.
+
+    One that depends on this container or directory is a warning, because the processes may run elsewhere.
+    """
+    names: list[StoreName] = ["broker", "state", "outbox", "payloads"]
+    starts = []
+    if app is not None and (checks := start_checks_of(app)) is not None:
+        names += checks.list_needed_stores(app, "worker")
+        has_beat = bool(app.conf.beat_schedule)
+        roles = [role for role in get_args(Role) if role != "beat" or has_beat]
+        starts = [
+            Start(app, plan, role, tuple(checks.list_needed_stores(app, role)), TIMEOUT_S) for role in roles
+        ]
+    problems = [_as_problem(error) for error in find_stores_on_erased_disk(plan, names)]
+    severity: Severity = "warning" if is_development(plan) else "error"
+    problems += [_as_problem(error, severity) for error in find_unnamed_coordination_store(plan, app)]
+    problems += [_as_problem(error, "warning") for start in starts for error in find_misplaced_stores(start)]
+    if plan.sending.spool is not None and ends_before_broker(plan, "spool"):
+        problems.append(_unused_spool_warning(plan))
+    first: dict[tuple[str, str | None], PlanError] = {}
+    for problem in problems:
+        first.setdefault((problem.code, problem.at), problem)
+    return list(first.values())
+
+
+def forecast_from_servers(plan: Plan) -> list[PlanError]:
+    """Return the refusals that follow from the servers' settings and records, as far as they respond."""
+    unsafe = find_unsafe_servers(plan, ("broker", "coordination", "results"), TIMEOUT_S)
+    return [*map(_as_problem, unsafe), *forecast_from_records(plan)]
+
+
+def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
+    """Yield the refusals that follow from what running and earlier processes have recorded."""
+    record = StoreRecord(plan)
+    if not record.is_available:
+        return
+    yield from map(_as_problem, record.find_refusals(RECORDED_STORES, needed=()))
+    for name in RECORDED_STORES:
+        other = record.compare(name, is_needed=True, is_starting=True)
+        if other is not None and other.is_on_other_host:
+            message = f"{other.message} A process that needs it would be refused on this disk."
+            yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
+    consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
+    for rival in (QueueOwners(plan, consumed).find_rival(), CoordinationClaim(plan).find_rival()):
+        if rival is not None:
+            yield _as_problem(rival)
+
+
+def _as_problem(error: StartRefused, severity: Severity = "error") -> PlanError:
+    return PlanError(error.code, error.message, at=error.at, fix=error.fix, severity=severity)
+
+
+def _unused_spool_warning(plan: Plan) -> PlanError:
+    spool = store_named(plan, "spool")
+    return PlanError(
+        "PLAN-961",
+        "the spool is not used here, because its unsent tasks would end with this container.",
+        at=spool.key,
+        fix=f"mount a volume at {spool.folder}",
+        severity="warning",
+    )

@@ -1,0 +1,259 @@
+"""Keeps two running deployments from sharing one plan name in a coordination store.
+
+The store holds blocked tasks, and any of its workers releases them to its own broker. So all workers that use it must
+have one broker. A broker has an id in its notes, and running workers claim the store for that id. The claim ends with
+them, so a restored backup or a replaced broker needs no command.
+"""
+
+import secrets
+import time
+from contextlib import closing, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import msgspec
+
+from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes, note_name
+from celeriac.app.deployment.releases import sqlite_file
+from celeriac.app.deployment.store_locations import recorded_url
+from celeriac.app.deployment.store_record import without_user
+from celeriac.connections import REDIS_SCHEMES
+from celeriac.coordination import ABSENT, Coordination, open_coordination, tables_exist
+from celeriac.coordination.documents import delete_document
+from celeriac.errors import CeleriacError, CoordinationError, OtherStore, RecordsError
+from celeriac.flow.identity import short_sha256_digest
+from celeriac.plan import Plan
+from celeriac.plan.app_urls import SET_BY_APP
+from celeriac.plan.brokers import (
+    capabilities_of,
+    default_coordination_url,
+    describe_scheme,
+    make_sqlite_url_absolute,
+    scheme_of,
+    split_failover_urls,
+)
+from celeriac.plan.effective import effective_celery_settings
+from celeriac.redaction import redacted_url
+from celeriac.system.deadlines import deadline
+from celeriac.system.presence import Presence, is_present, taking_turns
+
+#: Workers look at the claim this often, and the first to find it that old renews it.
+RENEW_EVERY_S = 12.0
+_TTL = timedelta(seconds=45)
+_POLL_S = 1.0
+#: The transport options that divide one server into separate brokers.
+_PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
+
+
+class _Claim(msgspec.Struct, frozen=True):
+    """The broker of the running workers: its id, and a digest of its URL. The time is on the store's clock."""
+
+    broker: str
+    address: str
+    renewed_at: float
+
+
+class CoordinationClaim:
+    """One process's view of the claim on its plan's coordination store. What it cannot read refuses nothing.
+
+    Attributes:
+        notes: The note with the broker's id, once this process has acquired the claim.
+    """
+
+    def __init__(self, plan: Plan, timeout_s: float = TIMEOUT_S) -> None:
+        self._plan = plan
+        self._timeout_s = timeout_s
+        self._broker = BrokerNotes(plan, timeout_s)
+        self._note = note_name(plan, "id")
+        self._key = f"{plan.name[:100]}:broker"
+        self._file = sqlite_file(plan.coordination, plan.folder)
+        self._presences: list[Presence] = []
+        self.notes: dict[str, str] = {}
+
+    @property
+    def expires(self) -> bool:
+        """Whether this process has acquired a claim that it must renew."""
+        return bool(self.notes) and self._file is None
+
+    def find_rival(self) -> OtherStore | None:
+        """Return an error if workers of another broker have claimed the store. This writes nothing."""
+        if not _has_one_broker(self._plan):
+            return None
+        if self._file is not None:
+            if not is_present(self._name_for_file(self._file)) or (noted := self._read_id()) is None:
+                return None
+            is_own = is_present(self._name_for_file(self._file, noted or self._address))
+            return None if is_own else _shared_store_error(self._plan)
+        claim = self._read_claim()
+        if claim is None or (noted := self._read_id()) is None:
+            return None
+        # A broker that has restarted empty lacks its id until a worker restores it.
+        is_own = claim.broker == noted if noted else claim.address == self._address
+        return None if is_own else _shared_store_error(self._plan)
+
+    def acquire(self) -> None:
+        """Claim the store for a starting worker. This waits until another broker's claim is renewed or expires.
+
+        Raises:
+            OtherStore: If workers of another broker are running.
+        """
+        if not _has_one_broker(self._plan):
+            return
+        if self._file is not None:
+            self._acquire_file(self._file)
+            return
+        with (
+            suppress(CoordinationError, RecordsError),
+            closing(open_coordination(self._plan.coordination, self._plan.folder)) as store,
+        ):
+            self._acquire_server(store)
+
+    def is_due(self, store: Coordination) -> bool:
+        """Return whether no worker has renewed the claim lately. This raises the store's errors."""
+        found = store.load_document(self._key)
+        claim = _decode(found.value if found else b"")
+        return claim is None or claim.renewed_at + RENEW_EVERY_S <= store.clock.now()
+
+    def renew(self, store: Coordination) -> None:
+        """Renew the claim, unless another broker's workers have it. This raises the store's errors."""
+        value, version = store.load_document(self._key) or (b"", ABSENT)
+        claim = _decode(value)
+        if claim is None or claim.broker == self.notes[self._note]:
+            self._write_claim(store, version, self.notes[self._note])
+
+    def close(self) -> None:
+        """Give up the claim on a file."""
+        for presence in self._presences:
+            presence.close()
+
+    def share_with(self, target: Plan) -> None:
+        """Let workers of a new broker start beside this deployment's, if they use the same store."""
+        successor = CoordinationClaim(target, self._timeout_s)
+        if successor.find_rival() is not None and self.find_rival() is None and (noted := self._read_id()):
+            BrokerNotes(target, self._timeout_s).write({self._note: noted})
+
+    def forget_broker(self) -> None:
+        """Delete the id of a broker that has been closed, so that its next deployment is a new one."""
+        with suppress(Exception), self._broker.open() as notes:
+            notes.delete(self._note)
+
+    def _acquire_file(self, file: Path) -> None:
+        noted = self._read_id()
+        if noted is None:
+            return
+        own = noted or self._address
+        names = [self._name_for_file(file, own), self._name_for_file(file)]
+        with taking_turns("claim"):
+            if is_present(names[1]) and not is_present(names[0]):
+                raise _shared_store_error(self._plan)
+            self._presences = [Presence(name) for name in names]
+        if not noted:
+            self._broker.write({self._note: own})
+        self.notes = {self._note: own}
+
+    def _acquire_server(self, store: Coordination) -> None:
+        first_version = None
+        while True:
+            with deadline(self._timeout_s):
+                value, version = store.load_document(self._key) or (b"", ABSENT)
+            # In this order, because a worker restores the id before it renews the claim.
+            noted = self._read_id()
+            if noted is None:
+                return
+            own = noted or self._create_id()
+            claim = _decode(value)
+            if claim is not None and claim.broker != own:
+                if first_version not in (None, version):
+                    raise _shared_store_error(self._plan)
+                first_version = version
+                time.sleep(_POLL_S)
+                continue
+            with deadline(self._timeout_s):
+                # Only the first worker has to win, so that all workers of a new broker agree on its id.
+                if not self._write_claim(store, version, own) and claim is None:
+                    continue
+            break
+        if not noted:
+            self._broker.write({self._note: own})
+            if self._read_id() != own:
+                # The next worker could not tell that the claim is its own.
+                with deadline(self._timeout_s):
+                    delete_document(store, self._key)
+                return
+        self.notes = {self._note: own}
+
+    def _read_claim(self) -> _Claim | None:
+        plan = self._plan
+        with suppress(CeleriacError), deadline(self._timeout_s):
+            if tables_exist(plan.coordination, plan.folder):
+                with closing(open_coordination(plan.coordination, plan.folder)) as store:
+                    found = store.load_document(self._key)
+                return _decode(found.value if found else b"")
+        return None
+
+    def _write_claim(self, store: Coordination, version: int, broker: str) -> bool:
+        value = msgspec.json.encode(_Claim(broker, self._address, store.clock.now()))
+        return store.compare_and_swap(self._key, version, value, _TTL) != ABSENT
+
+    def _read_id(self) -> str | None:
+        """Return the broker's id, "" if it has none, or None if it is unavailable."""
+        notes = self._broker.read([self._note])
+        return None if notes is None else notes.get(self._note, "")
+
+    def _create_id(self) -> str:
+        # Two brokers can have one URL, such as redis://redis, unless the store is inside them.
+        return self._address if is_store_inside_broker(self._plan) else secrets.token_hex(6)
+
+    def _name_for_file(self, file: Path, broker: str = "") -> str:
+        return short_sha256_digest(f"{file} {self._plan.name} {broker}")[:16]
+
+    @property
+    def _address(self) -> str:
+        plan = self._plan
+        url = without_user(recorded_url(make_sqlite_url_absolute(plan.broker, plan.folder)))
+        return short_sha256_digest(url + broker_prefix_of(plan))[:12]
+
+
+def is_store_inside_broker(plan: Plan) -> bool:
+    """Return whether the coordination store is in the database of the broker."""
+    return plan.coordination == default_coordination_url(plan.broker, "sqlite:")
+
+
+def broker_prefix_of(plan: Plan) -> str:
+    """Return the prefix of the broker's keys or queues, which the plan or its app may set."""
+    if not capabilities_of(plan.broker).has_server:
+        return ""
+    options = effective_celery_settings(plan).get("broker_transport_options") or {}
+    return "".join(str(options.get(name) or "") for name in _PREFIX_OPTIONS)
+
+
+def _has_one_broker(plan: Plan) -> bool:
+    """Return False if the plan itself gives its workers different brokers, or one that keeps no notes."""
+    has_failover = (
+        len(split_failover_urls(plan.broker)) > 1 and not describe_scheme(plan.broker).discovers_servers
+    )
+    has_broker_per_app = plan.because == SET_BY_APP and any(pool.app for pool in plan.pools.values())
+    keeps_notes = capabilities_of(plan.broker).transfers
+    return keeps_notes and not (plan.brokers or has_failover or has_broker_per_app)
+
+
+def _decode(value: bytes) -> _Claim | None:
+    try:
+        return msgspec.json.decode(value, type=_Claim)
+    except msgspec.DecodeError:
+        return None
+
+
+def _shared_store_error(plan: Plan) -> OtherStore:
+    separate = 'coordination = "redis://…", or "postgresql://…?schema=staging"'
+    if scheme_of(plan.coordination) in REDIS_SCHEMES and (prefix := broker_prefix_of(plan)):
+        url = redacted_url(plan.coordination)
+        separate = f'coordination = "{url}{"&" if "?" in url else "?"}global_keyprefix={prefix}"'
+    return OtherStore(
+        "APP-861",
+        f'this is not the coordination store of this deployment. Workers of "{plan.name}" on another broker are '
+        "using it, and each deployment would obey the other's pauses and run its blocked tasks.",
+        at=f"[celeriac].coordination, {redacted_url(plan.coordination)}",
+        fix=f"for a separate deployment, set {separate}, and give it its own `state` too. If this broker replaces "
+        "the other one, first run `celeriac move --to URL` with the old plan, or stop the old workers",
+    )
