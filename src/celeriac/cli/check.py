@@ -22,6 +22,7 @@ lazy from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_
 lazy from celeriac.app.checks.ineffective_setups import find_traps
 lazy from celeriac.app.checks.misrouting import check_tasks_owned_by_other_apps, check_tasks_without_app
 lazy from celeriac.app.checks.policies import find_policy_problems, find_unused_limits
+lazy from celeriac.app.checks.task_names import find_duplicate_task_names
 lazy from celeriac.app.checks.verification import find_unapplied_settings
 lazy from celeriac.app.deployment.store_locations import StoreLocations
 lazy from celeriac.doctor.release_checks.pending_work import ReleaseReport, check_release
@@ -311,6 +312,7 @@ def _find_problems_with_app(project: Project) -> list[CeleriacError]:
         *find_time_limits_ignored_by_pools(plan, app),
         *find_limits_that_pools_can_exceed(plan, app),
         *forecast_from_plan(plan, app),
+        *find_duplicate_task_names(app),
         *check_tasks_owned_by_other_apps(app, plan),
         *find_unapplied_settings(app),
         *find_traps(app),
