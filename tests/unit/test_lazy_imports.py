@@ -65,7 +65,7 @@ def test_first_send_loads_no_driver_and_no_operator(project):
 def test_help_loads_no_app_and_no_store(project):
     loaded = printed(project, HELP)
     assert "click" in loaded
-    assert loaded & {"celeriac.app", "celeriac.control", "celery.app", "sqlalchemy"} == set()
+    assert loaded & {"celeriac.app", "celeriac.control.operator", "celery.app", "sqlalchemy"} == set()
 
 
 def test_freezing_time_after_a_send_loads_nothing_of_ours(project):

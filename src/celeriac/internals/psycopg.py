@@ -1,8 +1,9 @@
 """Connection state that psycopg has no public interface for."""
 
-import inspect
 from importlib import import_module
 from typing import Any
+
+from celeriac.internals.annotations import signature_of
 
 
 def transaction_depth(connection: Any) -> int:
@@ -23,5 +24,5 @@ def reopen_pool(pool: Any, base: Any) -> None:
         base: psycopg_pool's `ConnectionPool`, which keeps each argument in an attribute of about the same name.
     """
     attributes = {name.lstrip("_"): value for name, value in vars(pool).items()}
-    names = inspect.signature(base.__init__).parameters.keys() & attributes.keys()
+    names = signature_of(base.__init__).parameters.keys() & attributes.keys()
     base.__init__(pool, **{name: attributes[name] for name in names}, open=True)

@@ -3,7 +3,6 @@
 A *record* is a JSON list of messages with their routes. The spool, the outbox and the coordination store hold records.
 """
 
-import inspect
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
@@ -17,6 +16,7 @@ from kombu.messaging import Producer
 from kombu.utils.json import dumps
 
 from celeriac.fast_paths.json import decode_json
+from celeriac.internals.annotations import signature_of
 from celeriac.message import wire
 from celeriac.message.task import TaskMessage
 
@@ -25,7 +25,7 @@ from celeriac.message.task import TaskMessage
 #: or they are parameters of `Producer.publish`.
 _DROPPED_PROPERTIES = wire.SINGLE_SEND_PROPERTIES.union(
     {"application_headers", "body_encoding", "delivery_info", "delivery_tag", "user_id"},
-    inspect.signature(Producer.publish).parameters,
+    signature_of(Producer.publish).parameters,
 )
 _PERSISTENT = 2
 #: The property that Celeriac's channels set on a message whose confirmation was lost.

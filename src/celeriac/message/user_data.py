@@ -7,7 +7,7 @@ and the keys of dictionaries are shown unless their field has another mark.
 import re
 from collections.abc import Callable, Mapping
 from functools import cache
-from typing import Annotated, Any, Literal, Self, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, Literal, Self, TypeVar, cast, get_type_hints  # noqa: TID251 - for our own structs
 
 import msgspec
 
