@@ -149,6 +149,8 @@ def test_pages_follow_each_other_without_gap_or_repeat_even_at_equal_times(runs)
         (RunFilter(ran_s=2.0), {"b"}),
         (RunFilter(ran_s=4.0), set()),
         (RunFilter(text="KEYERROR"), {"b"}),
+        (RunFilter(text="SHOP keyerror"), {"b"}),
+        (RunFilter(text="keyerror 100%"), set()),
         (RunFilter(text="100%"), {"c"}),
         (RunFilter(text="%"), {"c"}),
         (RunFilter(root_id="r"), {"d"}),
@@ -212,3 +214,10 @@ def test_pruning_deletes_only_expired_runs_in_batches(runs):
     assert len(steps) > 1
     assert sum(steps) == 1005
     assert ids(runs.find(EVERY)) == ["fresh"]
+
+
+def test_text_is_found_in_any_case_of_any_script(runs):
+    described = Description(True, 1.0, "shop.mail", args="('Zoë (Köln)', 'οδός')")
+    runs.store_runs([Run(task_id="a", history=(RunEvent(1.0, "succeeded"),), description=described)])
+    found = [len(runs.find(RunFilter(text=text))) for text in ("zOË", "(KÖLN) ΟΔΌΣ", "z.ë")]
+    assert found == [1, 1, 0]

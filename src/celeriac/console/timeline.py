@@ -8,7 +8,7 @@ import msgspec
 from celeriac.control.actions.steps import SUSPENSION_CAUSES
 from celeriac.control.explaining.repeats import describe_interruption, explain_repeats
 from celeriac.message.user_data import Error, Public
-from celeriac.records import Letter, RunEvent, RunRecord, without_blocked_starts
+from celeriac.records import AuditEntry, Letter, RunEvent, RunRecord, without_blocked_starts
 from celeriac.units import format_elapsed_seconds
 
 #: A dead letter and a worker's event that are this close describe the same failure.
@@ -24,10 +24,16 @@ class TimelineEvent(msgspec.Struct, frozen=True, kw_only=True):
     error: Error[str | None] = None
 
 
-def build_timeline(run: RunRecord | None, letters: Iterable[Letter]) -> tuple[TimelineEvent, ...]:
+def build_timeline(
+    run: RunRecord | None, letters: Iterable[Letter], reschedule: AuditEntry | None = None
+) -> tuple[TimelineEvent, ...]:
     """Return a task's events, oldest first."""
     letters = tuple(letters)
     steps = [step for letter in letters for step in _timeline_events_from_dead_letter(letter)]
+    if reschedule is not None:
+        steps.append(
+            TimelineEvent(at=reschedule.at, said=f"Rescheduled by {reschedule.who}: it {reschedule.outcome}")
+        )
     if run is not None:
         events = [
             event

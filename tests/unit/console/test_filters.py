@@ -22,6 +22,7 @@ ABSENT = {
     "queue": "other",
     "worker": "other-*",
     "tag": "other",
+    "group": "other",
     "key": "other",
     "interrupted": True,
     "since": 4e9,

@@ -1,6 +1,7 @@
 """The console holds back a dead letter that has warnings, until a user chooses to replay it anyway."""
 
 import json
+import time
 
 import pytest
 
@@ -110,6 +111,15 @@ def test_a_group_of_failures_counts_its_warned_tasks(client):
     page = client.get(f"/failures/{group['id']}").text
     assert "1 dead task is held back" in page
     assert "Replay them anyway" in page
+
+
+def test_workflow_is_not_replayed_with_a_failure_that_its_page_has_not_shown(client):
+    described = Description(True, 1.0, "shop.import_row", group_id="group")
+    record(client.plan, Run(task_id="task-0002", history=(RunEvent(2.0, "dead"),), description=described))
+    stale = client.get("/workflows/group").text
+    client.post("/tasks/task-0002/replay", json={})
+    keep(client.plan, letter(3, task_id="task-0002", died_at=time.time(), generation=1))
+    assert "CONSOLE-985" in press(client, stale, "Replay").text
 
 
 def test_the_graph_shows_an_errback_also_after_the_replay(client):

@@ -1,9 +1,11 @@
 """Finding tasks in every state, and acting on exactly those that were chosen."""
 
+import html
+import re
 import time
 
 import pytest
-from celery import chain, group, signature
+from celery import chain, chord, group, signature
 
 from applications.console import app_of, keep, letter, record
 from celeriac.history.conversion import run_from_event
@@ -117,6 +119,62 @@ def test_pending_and_dead_tasks_are_found_without_history(console):
         == listed(client, "q=keyerror")
         == ["task-0001"]
     )
+
+
+def test_one_link_pages_through_pending_and_finished_tasks(console, monkeypatch):
+    monkeypatch.setattr("celeriac.console.pages.tasks._PAGE_SIZE", 2)
+    client = console(records=Records())
+    sent = [app_of(client.plan).send_task("shop.other").id for _ in range(3)]
+    finished = [f"done-{number}" for number in range(7)]
+    record(client.plan, *(events(task_id, "succeeded") for task_id in finished))
+    seen, links = [], [""]
+    while links:
+        (query,) = links
+        seen += listed(client, query)
+        links = re.findall(r'href="\?([^"]*)">Next page', html.unescape(client.get(f"/tasks?{query}").text))
+    assert sorted(seen) == sorted([*sent, *finished])
+
+
+@pytest.mark.parametrize(
+    ("text", "is_found"), [("ZOË", True), ("οδός ZOË import", True), ("ΟΔΌΣ", True), ("zoë max", False)]
+)
+def test_search_matches_all_its_words_in_any_case(console, text, is_found):
+    client = console(records=Records(arguments="full"))
+    app_of(client.plan).send_task("shop.import_row", ["zoë", "οδός"], task_id="waiting")
+    record(client.plan, events("done", "received", "succeeded", args="('zoë', 'οδός')"))
+    assert listed(client, f"q={text}") == (["done", "waiting"] if is_found else [])
+
+
+def test_workflows_are_told_apart_and_found_by_an_argument(console):
+    client = console(records=Records(arguments="full"))
+    for name in ("ann", "zoë"):
+        members = (f"{name}-{number}" for number in range(2))
+        record(
+            client.plan,
+            *(events(it, "received", "failed", args=repr((name,)), group_id=name) for it in members),
+        )
+    (line,) = client.get("/workflows?task=ZOË+import", headers=JSON).json()["workflows"]
+    assert line["arguments"] == "'zoë'"
+    (query,) = set(
+        re.findall(r'href="/tasks\?([^"]*)"', html.unescape(client.get(f"/workflows/{line['id']}").text))
+    )
+    assert listed(client, query) == ["zoë-0", "zoë-1"]
+
+
+def test_queued_member_of_a_chord_links_to_its_graph(console):
+    client = console(records=Records())
+    app = app_of(client.plan)
+    task = app.tasks["shop.import_row"]
+    member = task.s({})
+    task_id = member.freeze().id
+    chord([member, task.s({})], task.s(), app=app).delay()
+    (path,) = re.findall(r'href="(/workflows/[^"]+)"', client.get(f"/tasks/{task_id}").text)
+    assert "The workflow is waiting for shop.import_row" in client.get(path).text
+
+
+def test_timeline_has_a_reschedule(busy):
+    busy.post("/tasks/later/reschedule", json={"eta": "2h"})
+    assert "Rescheduled by" in busy.get("/tasks/later").text
 
 
 def test_pending_tasks_are_paged(console):

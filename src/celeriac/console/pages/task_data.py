@@ -1,6 +1,7 @@
 """Reads everything that is stored about one task, for its page and for the actions on it."""
 
 from collections.abc import Callable
+from contextlib import closing
 
 from celery.utils.saferepr import saferepr
 
@@ -22,7 +23,7 @@ from celeriac.control.listing.membership import upcoming_steps
 from celeriac.control.listing.workflows import Workflow
 from celeriac.deadletters import DecodedCall
 from celeriac.pending.states import UNFINISHED
-from celeriac.records import Letter, LetterFilter
+from celeriac.records import AuditEntry, AuditLog, Letter, LetterFilter
 from celeriac.runtime import effective_task_policy
 from celeriac.security.hiding import HIDDEN
 
@@ -98,6 +99,15 @@ class StoredTaskData:
         """Whether a task with this id is known. A group has none, and a later step has none yet."""
         has_message = self.run is not None and (self.run.run.description.is_full or self.run.outcome.attempts)
         return bool(has_message or self.pending or self.letter or self.outcome.state == "SUCCESS")
+
+    def read_last_reschedule(self) -> AuditEntry | None:
+        plan = self._context.plan
+
+        def read() -> AuditEntry | None:
+            with closing(AuditLog(plan.state, plan.folder)) as log:
+                return log.latest_successful_action("reschedule", self.id)
+
+        return self._context.cached_read(("reschedule", self.id), read).value
 
     def read_workflow(self) -> Workflow | None:
         if self.is_sent and not self._is_last_step():

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac.control.fleet.deaths import find_usual_cause
+from celeriac.control.history import History
 from celeriac.doctor.detection.affected_calls import (
     MIN_CALLS,
     Call,
@@ -120,8 +121,8 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
     changes = _with_failing_tasks(detect_changes(rows, now, with_leads=True), rows, now, plan.alerts.failures)
     if not changes:
         return []
-    with closing(RunStore(plan.state, plan.folder)) as runs:
-        changes, recovered = _set_recovered_apart(runs, changes, rows)
+    with closing(RunStore(plan.state, plan.folder)) as runs, closing(History(plan)) as history:
+        changes, recovered = _set_recovered_apart(runs, history, changes, rows)
         for change in sorted(changes, key=lambda each: each.is_lead):
             explained = _with_lulls(plan, _with_activity(change, rows, now))
             if sum(each.change.signal == change.signal for each in found) < _MAX_LOOKUPS:
@@ -131,13 +132,13 @@ def explain_changes(plan: Plan, rows: Sequence[ActivityRow], now: float) -> list
 
 
 def _set_recovered_apart(
-    runs: RunStore, changes: Sequence[Change], rows: Sequence[ActivityRow]
+    runs: RunStore, history: History, changes: Sequence[Change], rows: Sequence[ActivityRow]
 ) -> tuple[list[Change], list[ExplainedChange]]:
     """Return the changes that continue, and one for each task that has stopped failing and crashing."""
     current = []
     recovered: dict[str, ExplainedChange] = {}
     for change in changes:
-        if change.signal in FAILING and (recovery := find_recovery(runs, change, rows)):
+        if change.signal in FAILING and (recovery := find_recovery(runs, history, change, rows)):
             recovered[change.task] = ExplainedChange(change, recovery=recovery)
         elif not change.is_over:
             current.append(change)

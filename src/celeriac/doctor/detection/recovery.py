@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
+from celeriac.control.history import History
 from celeriac.doctor.detection.detector import Change
 from celeriac.plan.tables.observing import MIN_FAILURES
 from celeriac.records import RunEvent, RunFilter, RunRecord
@@ -25,11 +26,13 @@ class Recovery(NamedTuple):
     successes: int
 
 
-def find_recovery(runs: RunStore, change: Change, rows: Sequence[ActivityRow]) -> Recovery | None:
+def find_recovery(
+    runs: RunStore, history: History, change: Change, rows: Sequence[ActivityRow]
+) -> Recovery | None:
     """Return how a task has recovered from a change in its failures or crashes, or None if it has not.
 
-    It has recovered if every call that failed permanently has since succeeded, or if more calls have succeeded in a
-    row than the change allows. Only the affected workers count, if the change is concentrated on some.
+    It has recovered if every call that failed permanently has since succeeded or been discarded, or if more calls have
+    succeeded in a row than the change allows. Only the affected workers count, if the change is concentrated on some.
     """
     intervals = _read_intervals(change, rows)
     failing = {at: activity for at, activity in intervals.items() if _count_failures(change, activity)}
@@ -41,7 +44,8 @@ def find_recovery(runs: RunStore, change: Change, rows: Sequence[ActivityRow]) -
     successes = _count_successes(runs, change, last_failure_at)
 
     is_replayable = change.signal == "failures" and change.is_permanent and not change.workers
-    is_repaired = is_replayable and failures and all(it.outcome.state == "succeeded" for it in failed)
+    undone = [it for it in failed if it.outcome.state not in ("succeeded", "revoked")]
+    is_repaired = is_replayable and failures and len(history.find_discarded(undone)) == len(undone)
     during = Activity.total(failing.values())
     failure_count = _count_failures(change, during)
     expected_failures = successes * failure_count / (failure_count + during.succeeded)
