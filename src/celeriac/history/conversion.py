@@ -115,7 +115,8 @@ def run_from_event(event: object, allowed: Arguments, *, logs: bool | None = Non
     if kind == "task-retried":
         event = _with_cause_of_retry(event)
     run_event = _read_run_event(event, kind, at, allowed, logs)
-    is_full = kind in _FULLY_DESCRIBED_EVENTS
+    # No other event describes a task that was cancelled before a worker received it.
+    is_full = kind in _FULLY_DESCRIBED_EVENTS or (kind == "task-revoked" and "args" in event)
     description = _read_task_description(event, run_event.at, allowed, is_full=is_full)
     mishap = None
     if "exception" in event or "traceback" in event:

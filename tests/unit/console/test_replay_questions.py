@@ -103,7 +103,10 @@ def test_running_a_discarded_task_again_is_held_back_like_its_replay(client, mon
     page = client.get("/tasks/task-0001").text
     assert (WARNING in page, "Run again anyway" in page) == (True, True)
     press(client, page, "Run again")
-    assert sent == [call]
+    (copy,) = sent
+    assert copy._replace(options=call.options) == call
+    keep(client.plan, letter(3, headers={**letter(3).headers, **copy.options["headers"]}))
+    assert "It is a copy of task task-0001" in client.post("/tasks/task-0003/replay", json={}).text
 
 
 def test_a_group_of_failures_counts_its_warned_tasks(client):

@@ -94,7 +94,7 @@ def test_a_viewer_does_not_see_the_key_of_an_event(name):
     progress = checkpoints("receive", name=name, event=f"approval={SECRET}")
     (step,) = rules_for("viewer").visible(progress).steps
     assert step.event == "approval=(hidden)"
-    assert step.name.endswith(("approval=(hidden)", "receive (hidden)"))
+    assert step.name == "(hidden)"
     assert describe_position(progress) == 'in the step "receive approval"'
     assert rules_for("admin").visible(progress) == progress
 

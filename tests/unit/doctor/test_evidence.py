@@ -558,6 +558,14 @@ def test_task_has_recovered_at_the_next_check(system, proof):
     assert titles(shop) == {"bill is failing": "trouble"}
 
 
+def test_task_has_recovered_once_its_last_failure_is_discarded(system):
+    shop, calls = system(records=Records()), outage("bill", 100)
+    last, *others = (each for each in calls if each.mishap)
+    record(shop.plan, *calls, *replayed(others))
+    keep(shop.plan, letter(task="bill", task_id=last.task_id, died_at=last.mishap.at, state="discarded"))
+    assert titles(shop) == {"bill has recovered": "advice"}
+
+
 def test_task_whose_calls_fail_in_bursts_has_not_recovered_between_them(system):
     shop = shop_with(system, lambda n, bad: {"error": "OSError()" if bad and 0 < n % 40 < 20 else None})
     record(shop.plan, *(run(f"new-{number}", time.time() - 0.5) for number in range(5)))

@@ -1,5 +1,6 @@
 """The rules of queues, on an embedded broker with real messages and a real reader."""
 
+import time
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ from celeriac.doctor.readings.backlogs import longest_wait_s
 from celeriac.pending import PendingTask
 from celeriac.plan import Pool, Queue, Replicas
 from celeriac.plan.tables.observing import Alerts
+from celeriac.system.death_log import DeathLog, LoggedDeath
 from support.waiting import eventually
 
 MANY = {
@@ -138,6 +140,18 @@ def test_idle_system_gets_a_single_finding(system):
     assert shop.found("queue-unwatched") == []
     shop.read("default")
     assert shop.found("nothing-runs") == []
+
+
+def test_queue_whose_idle_worker_has_died_is_trouble(system):
+    shop, now = system(**MANY), time.time()
+    (pool,) = (name for name, pool in shop.plan.pools.items() if "low" in pool.queues)
+    death = LoggedDeath(worker=f"{pool}-1@host", after=now - 5, at=now - 5, cause="killed by SIGKILL")
+    DeathLog(shop.plan.state_folder).add(death)
+    (alone,) = shop.found("nothing-runs")
+    shop.read("default")
+    (beside_others,) = shop.found("queue-unwatched")
+    for found in (alone, beside_others):
+        assert (found.level, "ago: killed by SIGKILL" in found.message) == ("trouble", True)
 
 
 def test_unrecorded_dead_letters_have_their_own_rule(system):

@@ -2,6 +2,7 @@
 
 import threading
 import time
+from functools import partial
 
 from celeriac.console import reads
 from celeriac.console.context import ConsoleContext
@@ -13,6 +14,7 @@ from celeriac.console.page import (
     PageRequest,
 )
 from celeriac.console.pages.approvals import digest_ids
+from celeriac.console.pages.edit import LETTER_FIELDS, find_shown_letter
 from celeriac.console.pages.task import task_page_path
 from celeriac.console.pages.task_data import StoredTaskData
 from celeriac.control import cancelling
@@ -33,12 +35,14 @@ _QUESTION = {
 }
 
 
-def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
+def cancel_task(
+    context: ConsoleContext, request: PageRequest, *, abandon_cleanup: bool = False
+) -> ActionResult:
     """Cancel a waiting or running task."""
     task_id = request.path["task"]
-    outcome = cancelling.cancel(context.plan, context.app(), [task_id])
+    outcome = cancelling.cancel(context.plan, context.app(), [task_id], abandon_cleanup=abandon_cleanup)
     if outcome.compensating:
-        message = "The task runs its on_cancel before it ends. To end it without that, cancel it again."
+        message = f"Task {task_id} is cancelled, and runs its cleanup before it ends."
     elif outcome.told:
         message = (
             "The task was revoked, but has not been confirmed as stopped. "
@@ -47,7 +51,7 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     elif outcome.count > 1:
         message = cancelling.describe_cancellation(outcome)
     elif outcome.count:
-        message = f"Cancelled task {task_id}."
+        message = f"Cancelled task {task_id}{', without its cleanup' if abandon_cleanup else ''}."
     else:
         message = "The task had already finished." if outcome.ended else "No queue or worker has this task."
     is_outdated = not (outcome.count or outcome.compensating)
@@ -60,6 +64,8 @@ def cancel_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
 def skip_task(context: ConsoleContext, request: PageRequest) -> ActionResult:
     """Let an ordered key continue without the call that it is waiting for."""
     task_id = request.path["task"]
+    if "letter" in request.form:
+        find_shown_letter(context, request)
     skipping.skip(context.plan, context.app(), [task_id])
     return ActionResult(f"Skipped task {task_id}. Its key continues.", task_page_path(task_id))
 
@@ -159,10 +165,17 @@ SECTION = ConsoleSection(
     [
         ActionRoute("/tasks/{task}/cancel", "cancel", cancel_task, "Cancel a waiting or running task"),
         ActionRoute(
+            "/tasks/{task}/abandon",
+            "cancel",
+            partial(cancel_task, abandon_cleanup=True),
+            "Cancel a task, and give up its cleanup",
+        ),
+        ActionRoute(
             "/tasks/{task}/skip",
             "cancel",
             skip_task,
-            "Let an ordered key continue without this call. A dead letter is kept, and any other call is revoked",
+            "Let an ordered key continue without this call. It is cancelled, or its dead letter is discarded",
+            LETTER_FIELDS,
             stays=True,
         ),
         ActionRoute(
