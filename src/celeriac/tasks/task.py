@@ -94,11 +94,12 @@ class Task(celery.Task):
         shadow: str | None = None,
         **options: Any,
     ) -> Any:
-        """Send the task. This accepts all of Celery's arguments, and two more options.
+        """Send the task. This accepts all of Celery's arguments, and three more options.
 
         Args:
             **options: `key` overrides the key that the policy takes from an argument. `after` lists the results or
-                ids of tasks that must succeed before this one runs.
+                ids of tasks that must succeed before this one runs. `on_commit=False` sends the call at once, even
+                inside a transaction.
 
         Returns:
             The task's result. For a merged call of a unique or debounced task, the result of the task that runs.

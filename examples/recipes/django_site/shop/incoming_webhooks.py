@@ -20,7 +20,7 @@ def receive(request):
     if not constant_time_compare(request.headers.get("Signature", ""), expected):
         return HttpResponseForbidden()
     payload = json.loads(request.body)
-    with transaction.atomic(), celeriac.outbox():
+    with transaction.atomic():
         event, is_new = WebhookEvent.objects.get_or_create(id=payload["id"], defaults={"payload": payload})
         if is_new:
             handle.delay(payload["subscription"], event.id)

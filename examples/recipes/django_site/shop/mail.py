@@ -9,7 +9,7 @@ from shop.models import Subscriber
 
 
 def sign_up(email):
-    with transaction.atomic(), celeriac.outbox():
+    with transaction.atomic():
         subscriber = Subscriber.objects.create(email=email)
         welcome.delay(subscriber.pk)
 

@@ -10,7 +10,7 @@ logger = logging.getLogger(__name__)
 
 
 def check_out(user, cents):
-    with transaction.atomic(), celeriac.outbox():
+    with transaction.atomic():
         order = Order.objects.create(user=user, cents=cents)
         return fulfil.delay(order.pk)
 

@@ -13,7 +13,7 @@ from shop.models import Appointment, SentReminder
 
 @celeriac.task
 def remind(appointment_id, starts):
-    with transaction.atomic(), celeriac.outbox():
+    with transaction.atomic():
         appointment = Appointment.objects.select_for_update().filter(pk=appointment_id, starts=starts).first()
         if appointment is None:
             return  # moved or deleted since this call was sent

@@ -8,8 +8,7 @@ from shop.models import Product
 
 @receiver([post_save, post_delete], sender=Product)
 def product_changed(instance, **kwargs):
-    with celeriac.outbox():
-        reindex.delay(instance.pk)
+    reindex.delay(instance.pk)
 
 
 @celeriac.task

@@ -304,7 +304,8 @@ def check_outbox_backlog(snapshot: SystemSnapshot) -> Iterator[Finding]:
     try:
         outbox = snapshot.outbox.result()
     except ReadingUnavailable as error:
-        if snapshot.plan.sending.outbox is None and snapshot.broker.result() is not None:
+        is_in_broker = snapshot.plan.sending.outbox is None and not snapshot.plan.has_site_outbox
+        if is_in_broker and snapshot.broker.result() is not None:
             return  # The outbox is in the broker's database, which DOC-101 reports.
         yield Finding(
             at="[sending.outbox]",

@@ -12,13 +12,17 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.core.checks import CheckMessage, Error
 from django.core.checks import Warning as CheckWarning
+from django.db import connections
 
 from celeriac.app import adopt, load_app
+from celeriac.app.setup.adoption import CREATED_FOR_FRAMEWORK
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.internals.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.plan import Plan, check
+from celeriac.plan.django_sites import register_django_site
 from celeriac.plan.model import DJANGO_APP
+from celeriac.runtime import runtime_of
 from celeriac.tasks import Runtime
 from celeriac.tasks.former_names import former_names_of
 
@@ -55,13 +59,21 @@ def project_app() -> Celery:
     """
     existing_app = _existing_celery_app()
     if existing_app is not None and isinstance(getattr(existing_app, "celeriac", None), Runtime):
+        _offer_outbox(runtime_of(existing_app).plan)
         return existing_app
     plan = project_plan()
+    _offer_outbox(plan)
     if plan.app is not None and plan.app != APP_PATH:
         return load_app(plan)
     app = adopt(existing_app or _create_celery_app(plan), plan)
     app.conf.finalize()  # Fail now if the plan cannot be applied.
     return app
+
+
+def _offer_outbox(plan: Plan) -> None:
+    """Make the table that this app's migration creates the plan's outbox, if the outbox supports the database."""
+    if connections["default"].vendor in ("postgresql", "sqlite"):
+        register_django_site(plan.folder)
 
 
 def _existing_celery_app() -> Celery | None:
@@ -74,6 +86,7 @@ def _existing_celery_app() -> Celery | None:
 
 def _create_celery_app(plan: Plan) -> Celery:
     app = Celery(plan.name)
+    CREATED_FOR_FRAMEWORK.add(app)
     app.config_from_object("django.conf:settings", namespace="CELERY")
     app.set_default()
     app.autodiscover_tasks()

@@ -1,0 +1,160 @@
+"""A call that is sent inside a Django transaction belongs to it, without `outbox()` and without a plan entry."""
+
+import sys
+
+import pytest
+
+from applications.django_site import PLAN, TASKS, DjangoSite
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+POLICIES = """
+[tasks."shop.once"]
+unique = {}
+[tasks."shop.in_turn"]
+key = "name"
+concurrency = 1
+ordered = true
+"""
+MORE_TASKS = """
+from celery import group
+from django.db import transaction
+
+def note(name):
+    with open("ran.txt", "a") as file:
+        file.write(name + "\\n")
+    return name
+
+for each in ("note", "once", "in_turn"):
+    shared_task(name=f"shop.{each}")(note)
+
+@shared_task(name="shop.again", bind=True)
+def again(self):
+    if self.request.retries:
+        with transaction.atomic():
+            raise self.replace(group(self.app.signature("shop.note", [name]) for name in ("left", "right")))
+    with transaction.atomic():
+        self.app.send_task("shop.note", ["rolled back by the retry"])
+        raise self.retry(countdown=0)
+"""
+EVERY_WAY = """
+import celeriac
+from celery import chord, current_app as app, group
+from django.db import transaction
+from celeriac.errors import SendingError
+from shop.tasks import again
+
+note, once, in_turn = (app.tasks[f"shop.{name}"] for name in ("note", "once", "in_turn"))
+ways = {
+    "delay": note.delay,
+    "name": lambda name: app.send_task(note.name, [name]),
+    "unique": once.delay,
+    "ordered": in_turn.delay,
+    "chain": lambda name: (note.si(name) | note.si(name)).delay(),
+    "group": lambda name: group(note.si(name), once.si(name)).delay(),
+    "chord": lambda name: chord([note.si(name), note.si(name)], note.si(name)).delay(),
+    "many": lambda name: celeriac.send_many([note.si(name)])[0],
+}
+
+def refusal(result):
+    try:
+        return result.get(timeout=1)
+    except SendingError as error:
+        return error.code
+
+answer = {}
+for outcome in ("rolled back", "committed"):
+    with transaction.atomic():
+        results = [send(f"{way} {outcome}") for way, send in ways.items()]
+        answer[outcome] = sorted({refusal(result) for result in results})
+        alerts = group(note.si(f"alert {outcome}").set(on_commit=False), note.si(f"member {outcome}")).delay()
+        transaction.set_rollback(outcome == "rolled back")
+for result in (*results, alerts):
+    result.get(timeout=100)
+answer["continued"] = again.delay().get(timeout=100)
+"""
+IN_THE_TRANSACTION = """
+from celery import current_app as app
+from django.db import connection, transaction
+from shop.tasks import pay
+
+def count():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM celeriac_outbox WHERE task IS NOT NULL")
+        return cursor.fetchone()[0]
+
+answer = []
+with transaction.atomic():
+    for send in (pay.delay, pay.delay_on_commit, lambda name: pay.apply_async([name], on_commit=False)):
+        before = count()
+        send("ann")
+        answer.append(count() > before)
+    transaction.set_rollback(True)
+"""
+DIE_AT_THE_COMMIT = """
+import os, django
+django.setup()
+from celery import current_app as app
+from django.db import transaction
+
+with transaction.atomic():
+    transaction.on_commit(lambda: os._exit(0))
+    app.send_task("shop.note", ["survived"])
+"""
+OWN_APP = """
+from celery import Celery
+
+app = Celery("site")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+"""
+
+
+def open_site(project, *, is_migrated: bool) -> DjangoSite:
+    site = DjangoSite(project(plan=PLAN + POLICIES))
+    site.project.write("shop/tasks.py", TASKS + MORE_TASKS)
+    if is_migrated:
+        site.migrate()
+    return site
+
+
+def start_worker(site: DjangoSite):
+    worker = site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web")
+    worker.wait_for_log("ready.")
+    return worker
+
+
+@pytest.mark.parametrize("is_migrated", [True, False], ids=["in the table", "in memory"])
+def test_every_way_to_send_waits_for_the_commit_but_a_continuation_does_not(project, is_migrated):
+    site = open_site(project, is_migrated=is_migrated)
+    worker = start_worker(site)
+
+    assert site.ask(EVERY_WAY, within=250) == {
+        "rolled back": ["SEND-942"],
+        "committed": ["SEND-942"],
+        "continued": ["left", "right"],
+    }
+
+    ran = set((site.folder / "ran.txt").read_text().splitlines())
+    assert {line for line in ran if "rolled back" in line} == {"alert rolled back"}
+    assert sum("committed" in line for line in ran) == 10
+    assert "outbox" not in worker.log
+
+
+def test_a_call_outlives_a_sender_that_dies_at_the_commit(project):
+    site = open_site(project, is_migrated=True)
+    site.project.run(sys.executable, "-c", DIE_AT_THE_COMMIT)
+    assert "1 waiting" in site.manage("celeriac", "outbox").stdout
+
+    start_worker(site).wait_for_log("succeeded")
+
+    assert (site.folder / "ran.txt").read_text() == "survived\n"
+
+
+@pytest.mark.parametrize(("sending", "joins"), [("", False), ("[sending]\non_commit = true\n", True)])
+def test_an_adopted_app_keeps_celerys_delay_until_its_plan_opts_in(project, sending, joins):
+    site = DjangoSite(project(plan=PLAN + sending))
+    site.project.write("site_of_test/celery.py", OWN_APP)
+    site.project.write("site_of_test/__init__.py", "from .celery import app\n")
+    site.migrate()
+
+    assert site.ask(IN_THE_TRANSACTION) == [joins, True, False]
