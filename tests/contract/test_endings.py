@@ -1,10 +1,12 @@
 """Every reason for ending a call has the same effects, whatever the call's state. A new reason joins `REASONS`."""
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 from celery.worker import state as worker_state
@@ -391,3 +393,79 @@ def test_a_cancellation_runs_the_steps_in_finally_and_no_others(shop, form):
     result = shop.task(coroutine if form == "coroutine" else job).delay()
     shop.drain()
     assert (shop.ran, result.state) == (["released"], "REVOKED")
+
+
+def call_late_child(signature):
+    with suppress(celeriac.CallTimeout):
+        celeriac.call("sms", signature, timeout=0)
+
+
+@pytest.mark.parametrize("instead", ["same name", "another step", "return", "next item"])
+def test_a_parent_that_goes_on_ends_a_child_that_has_not_started(shop, instead):
+    @shop.task
+    def send_sms(provider):
+        return shop.note(provider)
+
+    def notify(_=None):
+        call_late_child(send_sms.s("primary").set(countdown=3600))
+        if instead == "same name":
+            celeriac.call("sms", send_sms.s("backup"))
+        elif instead == "another step":
+            celeriac.step("mail", shop.note, "backup")
+
+    @shop.task
+    def reward():
+        if instead == "next item":
+            celeriac.for_each("customers", [1], notify)
+        else:
+            notify()
+        if instead != "return":
+            celeriac.receive("never")
+
+    reward.delay()
+    settle(shop)
+    assert shop.ran == ["backup"] * (instead in ("same name", "another step"))
+
+
+@pytest.mark.parametrize("rest", ["retry", "later step"])
+def test_a_child_that_has_started_continues_without_its_parent(shop, rest):
+    @shop.task(policy=Policy(retry=LATE_RETRY))
+    def send_sms(provider):
+        return shop.fail_once(provider) if rest == "retry" else shop.note(provider)
+
+    @shop.task
+    def reward():
+        later = send_sms.si("primary").set(countdown=3600)
+        with suppress(celeriac.CallTimeout):
+            celeriac.call("sms", send_sms.si("primary") | later, timeout="1h")
+
+    result = reward.delay()
+    shop.drain()
+    with patch.object(JournalStore, "now", return_value=time.time() + 7200):
+        shop.flow.end_wait(result.id)
+        shop.drain()
+    assert (result.state, shop.ran) == ("SUCCESS", ["primary"])
+    settle(shop)
+    assert len(shop.ran) == (3 if rest == "retry" else 2)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+def test_a_parent_that_waits_again_gets_the_result_of_a_child_that_it_had_left(shop, is_dropped):
+    @shop.task
+    def send_sms(provider):
+        return shop.note(provider)
+
+    @shop.task
+    def reward():
+        signature = send_sms.s("primary").set(countdown=3600)
+        call_late_child(signature)
+        celeriac.receive("reminded")
+        return celeriac.call("sms", signature)
+
+    result = reward.delay()
+    shop.drain()
+    if is_dropped:
+        settle(shop)
+    celeriac.tell("reminded", app=shop.app)
+    settle(shop)
+    assert (result.result, shop.ran) == ("primary", ["primary"])

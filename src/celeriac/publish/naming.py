@@ -49,14 +49,18 @@ def _key_of_all_copies(message: TaskMessage) -> str | None:
 
 def _predecessor_of(message: TaskMessage) -> tuple[str, int] | None:
     """Return the name and generation of the finished call whose next step, callback or errback is being sent."""
+    if not is_successor(message):
+        return None
+    sender = received_message(current_task().request)
+    return None if sender.call is None else (sender.call, sender.generation)
+
+
+def is_successor(message: TaskMessage) -> bool:
+    """Return whether a message is the next step, a callback or an errback of the task that has just finished."""
     task = current_task()
     if task is None or RUNNING.is_running(id(task.request.delivery_info)):
-        return None
-    sender = received_message(task.request)
-    name = sender.call
-    if name is None or message.id not in _successor_ids(task.request):
-        return None
-    return name, sender.generation
+        return False
+    return message.id in _successor_ids(task.request)
 
 
 def _successor_ids(request: Any) -> frozenset[object]:

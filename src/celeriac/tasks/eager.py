@@ -9,6 +9,7 @@ from celery.app.trace import TraceInfo
 from celery.exceptions import Retry
 
 from celeriac.internals.celery import call_as_task
+from celeriac.tasks.backoff import keeping_arguments
 
 #: A task without a retry limit raises `Retry` after this many, so that a test of a permanent fault ends.
 MAX_EAGER_RETRIES = 1000
@@ -22,7 +23,8 @@ def apply_with_retries(task: Any, args: Any = None, kwargs: Any = None, *more: A
     """
     while True:
         try:
-            return type(task).apply(task, args, kwargs, *more, **options)
+            with keeping_arguments(task, args or (), kwargs or {}):
+                return type(task).apply(task, args, kwargs, *more, **options)
         except Retry as retry:
             # A test's mock of `retry` has no signature.
             call: Any = retry.sig

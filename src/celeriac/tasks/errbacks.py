@@ -3,7 +3,8 @@
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
 would have no limit, no retry and no dead letter. It is still better than none, so an errback is left to Celery if it
-cannot be sent, or if no worker is known to consume its queue.
+cannot be sent, or if no worker is known to consume its queue. An errback that does receive them is called as a
+function, and becomes a task if it fails (`failed_handlers`).
 
 Celery's function calls run one after another. To keep that order, each errback that is sent in place of one waits for
 the end of the previous one. The wait is limited, because that one may be paused or retried for days.
@@ -11,8 +12,9 @@ the end of the previous one. The wait is limited, because that one may be paused
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
+from functools import partial
 from typing import Any, cast
 
 from celery import Celery, uuid
@@ -28,15 +30,16 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.canvas import errbacks_of_chord_body
 from celeriac.message.full_queues import mark_as_accepted
 from celeriac.message.links import with_stable_ids
-from celeriac.protocols import BoundTask
+from celeriac.protocols import Args, BoundTask
 from celeriac.runtime import runtime_of
 from celeriac.security.hiding import hide_error, is_encrypted_request
+from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
 #: Calls the errbacks of a request, as Celery does. It takes the request, the exception and the traceback.
 type CallErrbacks = Callable[[Any, BaseException, Any], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
-_EXPECTED_KEYS = ("retry", "breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
+_LIMIT_KEYS = ("breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 #: How long an errback waits for each one that precedes it.
 _TURN_S = 60.0
 _CELERY_LOGGER = logging.getLogger("celery.backends.base")
@@ -63,17 +66,20 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
         if errback.immutable or not _is_function_call(app, errback):
             tasks.append(errback)
         else:
-            _warn_of_function_call(errback, "link it with .si(), or give it only the task id as a parameter")
+            fix = "link it with .si(), or give it only the task id as a parameter"
+            _warn_of_function_call(errback, _LIMIT_KEYS, fix)
             handlers.append(errback)
     try:
         for handler in handlers:
-            _call_handler(handler, request, error, trace)
+            _call_handler(app, handler, request, error, trace)
     finally:
         leave_to_celery(_send_in_order(app, tasks, request))
 
 
-def _call_handler(handler: Signature, request: Context, error: BaseException, trace: Any) -> None:
-    """Call an errback as a function. Celery 5.6 would treat its error as the task's, and call it again."""
+def _call_handler(
+    app: Celery, handler: Signature, request: Context, error: BaseException, trace: Any
+) -> None:
+    """Call an errback as a function. If it raises, send it as a task, which is retried or becomes a dead letter."""
     try:
         handler(request, error, trace)
     except Exception as failure:
@@ -82,6 +88,23 @@ def _call_handler(handler: Signature, request: Context, error: BaseException, tr
             _CELERY_LOGGER.error("Errback %r raised %s", handler.name, hide_error(failure))  # noqa: TRY400
         else:
             _CELERY_LOGGER.exception("Errback %r raised an exception", handler.name)
+        delivery: dict[str, Any] = request.delivery_info or {}
+        if not (delivery.get("is_eager") or app.conf.task_always_eager):
+            _send_failed_call(
+                handler, request, partial(encode_call, app, handler.id, request, error, trace, failure)
+            )
+
+
+def _send_failed_call(handler: Signature, request: Context, encode: Callable[[], Args]) -> None:
+    message = _message_of(handler)
+    message.errback = f"{message.errback}{FAILED_SUFFIX}"
+    options = {"parent_id": request.id, "root_id": request.root_id or request.id, "add_to_parent": False}
+    try:
+        handler.apply_async(encode(), argsrepr="(request, exc, traceback)", **options)
+    except Reject:
+        raise  # The worker is stopping, and requeues the failed task.
+    except Exception as error:
+        emit("tasks", "task.errback_unsent", task=handler.task, task_id=request.id, error=repr(error))
 
 
 def _errbacks_of(app: Celery, request: Any) -> list[Signature]:
@@ -146,7 +169,8 @@ def _try_to_send(
     options["add_to_parent"] = False
     try:
         if _is_function_call(app, errback) and not _has_worker(app, errback):
-            _warn_of_function_call(errback, "route it to a queue that a pool of the plan consumes")
+            fix = "route it to a queue that a pool of the plan consumes"
+            _warn_of_function_call(errback, ("retry", *_LIMIT_KEYS), fix)
             return None
         return send(args, **options)
     except Reject:
@@ -174,6 +198,6 @@ def _has_worker(app: Celery, errback: Signature) -> bool:
     return queue.name in consumed
 
 
-def _warn_of_function_call(errback: Signature, fix: str) -> None:
+def _warn_of_function_call(errback: Signature, keys: Sequence[str], fix: str) -> None:
     called_as = "an errback that Celery calls as a function"
-    warn_of_unapplied_policy(cast("BoundTask", errback.type), _EXPECTED_KEYS, called_as=called_as, fix=fix)
+    warn_of_unapplied_policy(cast("BoundTask", errback.type), keys, called_as=called_as, fix=fix)

@@ -57,7 +57,7 @@ def doubled(self):
     if not Path(f"doubled-{key}").exists():
         # As after a crash between a retry and its acknowledgement, the call now has two messages.
         Path(f"doubled-{key}").touch()
-        self.retry(countdown=0, queue="late", throw=False)
+        self.signature_from_request(queue="late", retries=self.request.retries + 1).apply_async()
     if key == "poison":
         os.kill(os.getpid(), signal.SIGKILL)
     raise ValueError(key)

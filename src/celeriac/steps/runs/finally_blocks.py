@@ -6,7 +6,6 @@ is in one, so this reads the exception table that Python has compiled for each f
 
 import dis
 import inspect
-import sys
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import pairwise
@@ -36,7 +35,7 @@ def is_in_finally() -> bool:
 
 
 def _frames_of_task() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe()
+    frame = inspect.currentframe()
     while frame is not None:
         module = frame.f_globals.get("__name__") or ""
         if module in _CALLERS_OF_TASKS:

@@ -1,0 +1,143 @@
+"""A run has one ending, an automatic retry starts from the message, and started work does not expire."""
+
+from contextlib import suppress
+from datetime import timedelta
+
+import celery
+import pytest
+from celery import chord
+from celery.exceptions import Ignore
+
+from celeriac import Policy, Retry
+
+AT_ONCE = Policy(retry=Retry(limit=2, backoff=timedelta()))
+BASES = pytest.mark.parametrize("base", [{}, {"base": celery.Task}], ids=["own class", "Celery's class"])
+
+
+def fail(task):
+    raise ValueError
+
+
+@BASES
+@pytest.mark.parametrize("first", ["retry", "replace"])
+@pytest.mark.parametrize("then", ["return", "raise", "retry", "replace"])
+def test_nothing_follows_a_retry_or_a_replacement_that_the_task_has_caught(make_shop, base, first, then):
+    shop = make_shop(tasks={"deliver": AT_ONCE})
+    endings = {
+        "return": lambda task: None,
+        "raise": fail,
+        "retry": lambda task: task.retry((True,), countdown=0),
+        "replace": lambda task: task.replace(task.si(True)),
+    }
+
+    def deliver(self, is_ready):
+        shop.ran.append(is_ready)
+        if not is_ready:
+            with suppress(celery.exceptions.Retry, Ignore):
+                endings[first](self)
+            endings[then](self)
+
+    (shop.task(deliver, bind=True, **base).si(False) | shop.a.si("next")).delay()
+    assert shop.work() == [False, True, "next"]
+    assert shop.take_dead_letters() == {}
+
+
+@BASES
+@pytest.mark.parametrize("way", ["apply_async", "apply"])
+@pytest.mark.parametrize("kind", ["policy", "autoretry_for"])
+def test_an_automatic_retry_gets_the_arguments_that_were_sent(make_shop, base, way, kind):
+    shop = make_shop(tasks={"clean": AT_ONCE if kind == "policy" else None})
+
+    def clean(names, options):
+        shop.ran.append((names.pop(), options.pop("dry_run", False)))
+        if len(shop.ran) < 3:
+            raise ConnectionError
+
+    retries = {} if kind == "policy" else {"autoretry_for": (ConnectionError,), "default_retry_delay": 0}
+    task = shop.task(clean, **base, **retries)
+    shop.work()
+    getattr(task, way)((["ann", "bob"], {"dry_run": True}))
+    assert shop.work() == [("bob", True)] * 3
+
+
+def test_the_retry_of_a_maps_item_gets_the_item_that_was_sent(make_shop):
+    shop = make_shop(tasks={"clean": AT_ONCE})
+
+    def clean(names):
+        shop.ran.append(names.pop())
+        if len(shop.ran) < 3:
+            raise ConnectionError
+
+    shop.app.set_current()
+    shop.task(clean).map([["ann", "bob"]]).delay()
+    assert shop.work() == ["bob"] * 3
+
+
+@pytest.mark.parametrize("policy", [None, AT_ONCE], ids=["plain", "retried"])
+def test_a_failed_item_of_a_map_gets_one_call_of_on_failure(make_shop, policy):
+    shop = make_shop(tasks={"charge": policy})
+    failures = []
+
+    def on_failure(self, error, task_id, args, kwargs, info):
+        failures.append((type(error), list(args), "ValueError" in info.traceback))
+
+    def charge(order):
+        return int(order)
+
+    shop.app.set_current()
+    shop.task(charge, on_failure=on_failure).map(["1", "x", "3"]).delay()
+    shop.work()
+    assert failures == [(ValueError, ["x"], True)]
+
+
+@pytest.mark.parametrize("form", ["step", "body", "callback", "errback", "replacement"])
+def test_a_later_part_of_a_started_workflow_does_not_expire(make_shop, form):
+    shop = make_shop()
+    shop.app.set_current()
+    late = shop.b.si("late").set(expires=-1)
+
+    def delegate(self):
+        return self.replace(late)
+
+    workflows = {
+        "step": lambda: shop.a.si("first") | late,
+        "body": lambda: chord([shop.a.si("first")], late),
+        "callback": lambda: shop.a.si("first").set(link=late),
+        "errback": lambda: shop.a.si("first", "k", True).on_error(late),
+        "replacement": lambda: shop.task(delegate, bind=True).si(),
+    }
+    workflows[form]().delay()
+    assert shop.work()[-1] == "late"
+
+
+def test_a_call_that_a_task_sends_by_itself_still_expires(make_shop):
+    shop = make_shop()
+
+    def notify():
+        shop.b.apply_async(("late",), expires=-1)
+
+    shop.task(notify).delay()
+    assert shop.work() == []
+
+
+def test_a_retry_does_not_inherit_the_expiry_time(make_shop):
+    shop = make_shop(tasks={"ship": Policy(retry=AT_ONCE.retry, expires=timedelta(hours=1))})
+
+    def ship(self):
+        shop.ran.append(self.request.expires is None)
+        if not self.request.retries:
+            raise ConnectionError
+
+    shop.task(ship, bind=True).delay()
+    assert shop.work() == [False, True]
+
+
+def test_a_retry_that_expires_at_a_time_of_its_own_is_a_failure(make_shop):
+    shop = make_shop()
+
+    def ship(self):
+        self.retry(countdown=0, expires=-1)
+
+    result = shop.task(ship, bind=True).apply_async(link_error=shop.b.si("refund"))
+    assert shop.work() == ["refund"]
+    assert (result.state, shop.take_dead_letters()) == ("FAILURE", {result.id: "failed"})
