@@ -127,3 +127,14 @@ def test_second_restart_is_refused_while_one_is_in_progress(tmp_path):
     request = RestartRequest(supervisor_pid=os.getpid(), pool=None, timeout_s=1, delay_s=0)
     with hold_file_lock(tmp_path / "restart.lock"), pytest.raises(SuperviseError, match="UP-074"):
         RestartRequestAndStatusFiles(tmp_path).request_restart_and_wait(request, print)
+
+
+def test_restart_from_another_release_is_refused(project):
+    old, _ = start_up(project, replicas=1)
+    before = workers(old)
+    new = project(plan=PLAN.format(replicas=1), tasks=TASKS.format(version="new"))
+    (new.folder / ".celeriac").symlink_to(old.folder / ".celeriac")
+    refused = new.celeriac("restart")
+    assert refused.returncode == 2
+    assert f"UP-964 `celeriac up` starts its workers in {old.folder.resolve()}" in refused.stderr
+    assert workers(old) == before

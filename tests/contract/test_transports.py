@@ -418,6 +418,20 @@ def test_full_queue_accepts_a_retry(broker: Broker) -> None:
     assert waiting(connection) == 2
 
 
+@leasing_only
+def test_size_of_a_queue_omits_tasks_that_are_not_due(broker: Broker) -> None:
+    connection = broker.connect()
+    channel = connection.default_channel
+    for name, delay_s in (("later", 3600), ("soon", 0.2)):
+        eta = datetime.now(UTC) + timedelta(seconds=delay_s)
+        send(connection, name, headers={"task": "t", "id": name, "eta": eta.isoformat()})
+    eventually(lambda: waiting(connection) == 1)
+    assert channel.queue_length_for_limit_check("jobs") == 2
+    assert Reader(connection).drain(1) == ["soon"]
+    channel.queue_delete("jobs", if_empty=True)
+    assert (waiting(connection), channel.queue_purge("jobs")) == (0, 1)
+
+
 def test_purge_empties_a_queue_and_counts(broker: Broker) -> None:
     connection = broker.connect()
     for number in range(5):

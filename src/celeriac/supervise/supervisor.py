@@ -300,7 +300,13 @@ class Supervisor:
 
     def _write_state_file(self) -> None:
         states = tuple(child.state for child in self._supervised)
-        state = SupervisorState(pid=os.getpid(), since=self._since, broker=self._broker, processes=states)
+        state = SupervisorState(
+            pid=os.getpid(),
+            since=self._since,
+            broker=self._broker,
+            processes=states,
+            folder=str(self._folder.absolute()),
+        )
         try:
             self._instance.write_state_file(state)
         except OSError as error:

@@ -72,8 +72,10 @@ def test_closed_broker_refuses_new_processes_of_its_plan_only(process):
     process().send_task("mail")
 
 
-def test_sender_with_only_the_brokers_url_is_refused(process, postgres_url):
+def test_sender_with_only_the_brokers_url_is_warned_and_then_refused(process, postgres_url, caplog):
     process("worker", state=postgres_url)
+    process(host="web").send_task("plain")
+    assert "calls that need this store will be refused: APP-861" in caplog.text
     with pytest.raises(OtherStore, match="coordination store"):
         process(host="web", tasks=LIMITED).send_task("mail")
 

@@ -85,7 +85,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
 
     def queue_length_for_limit_check(self, queue: str) -> int:
         """Return the number of a queue's ready and delayed messages."""
-        return self._size(queue)
+        return self.count_waiting(queue)
 
     def make_delayed_messages_ready(self, queue: str, at_most: int) -> int:
         self._delivery.allow_immediate_query()

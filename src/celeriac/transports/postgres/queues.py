@@ -34,6 +34,10 @@ SELECT %(name)s, %(message_ttl_s)s::float8, %(unused_ttl_s)s::float8, %(auto_del
 ON CONFLICT (name) DO UPDATE
 SET message_ttl_s = excluded.message_ttl_s, unused_ttl_s = excluded.unused_ttl_s, used = {NOW}
 """
+_COUNT_READY_AND_DUE = f"""
+SELECT (SELECT count(*) FROM {{schema}}.celeriac_messages WHERE queue = %(queue)s AND owner IS NULL AND due IS NULL)
+    + (SELECT count(*) FROM {{schema}}.celeriac_messages WHERE queue = %(queue)s AND due <= (SELECT {NOW}))
+"""
 
 
 class LazyQueueDeclareReply:
@@ -113,7 +117,8 @@ class PublishingChannel(SqlChannel):
             return LazyQueueDeclareReply(name, self._size)
         declared = queue_declare_ok_t(name, self._size(name), 0)
         query = "SELECT 1 FROM {schema}.celeriac_queues WHERE name = %s"
-        if not (declared.message_count or self.database.execute_if_tables_exist(query, (name,))):
+        is_known = declared.message_count or self.database.execute_if_tables_exist(query, (name,))
+        if not (is_known or self.count_waiting(name)):
             raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "Channel.queue_declare", "404")
         return declared
 
@@ -149,7 +154,7 @@ class PublishingChannel(SqlChannel):
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
     ) -> None:
         readers = "SELECT 1 FROM {schema}.celeriac_consumers WHERE %s = ANY(queues)"
-        if (if_empty and self._size(queue)) or (
+        if (if_empty and self.count_waiting(queue)) or (
             if_unused and self.database.execute_if_tables_exist(readers, (queue,))
         ):
             return
@@ -178,6 +183,12 @@ class PublishingChannel(SqlChannel):
 
     @override
     def _size(self, queue: str) -> int:
+        # Like kombu's, this omits the tasks that are waiting for their countdown.
+        rows = self.database.execute_if_tables_exist(_COUNT_READY_AND_DUE, {"queue": queue})
+        return rows[0][0] if rows else 0
+
+    def count_waiting(self, queue: str) -> int:
+        """Count a queue's ready and delayed messages."""
         rows = self.database.execute_if_tables_exist(
             "SELECT count(*) FROM {schema}.celeriac_waiting WHERE queue = %s", (queue,)
         )

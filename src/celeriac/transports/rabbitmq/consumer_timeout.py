@@ -38,6 +38,12 @@ def stated_timeout_s(transport_options: Mapping[str, Any]) -> float | None:
     return seconds_option(transport_options, RABBITMQ.ack_timeout_setting)
 
 
+def assumed_timeout_s(transport_options: Mapping[str, Any] | None) -> float:
+    """Return the timeout that the transport options state, or else RabbitMQ's default."""
+    assert RABBITMQ.ack_timeout is not None
+    return stated_timeout_s(transport_options or {}) or RABBITMQ.ack_timeout.total_seconds()
+
+
 def timeout_ms(hold_s: float, stated_s: float | None, queue_arguments: Mapping[str, Any]) -> int:
     """Return the timeout for a consumer that holds a message for up to `hold_s`."""
     timeout_s = min(max(_MARGIN * hold_s, stated_s or 0.0, _SHORTEST_S), _LONGEST_S)

@@ -48,6 +48,10 @@ class LeasingChannel(Leasing, PublishingChannel):
         self._refreshed_at = 0.0
         self.broadcasts = BroadcastReceiver(self)
 
+    def queue_length_for_limit_check(self, queue: str) -> int:
+        """Return the number of a queue's ready and delayed messages."""
+        return self.count_waiting(queue)
+
     # Consuming.
 
     def basic_consume(

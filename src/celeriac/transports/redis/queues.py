@@ -196,7 +196,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         keys = self.keys
         if if_unused and self._server.run_command("EXISTS", keys.leases_key(queue)):
             return
-        if if_empty and self._size(queue):
+        if if_empty and self.count_waiting(queue):
             return
         super().queue_delete(queue, **kwargs)
         readers = self._server.run_command("ZRANGE", keys.leases_key(queue), 0, -1)
@@ -222,10 +222,15 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
 
     @override
     def _size(self, queue: str) -> int:
+        # Like kombu's, this omits the tasks that are waiting for their countdown.
+        return self.count_waiting(queue, due_by_ms=round(self.connection.clock.wall() * 1000))
+
+    def count_waiting(self, queue: str, due_by_ms: int | str = "+inf") -> int:
+        """Count a queue's ready messages, and the delayed ones that are due by some time."""
         sizes = self._server.run_pipeline(
             (
                 *(("LLEN", key) for key in self.keys.priority_list_keys(queue)),
-                ("ZCARD", self.keys.delayed_set_key(queue)),
+                ("ZCOUNT", self.keys.delayed_set_key(queue), "-inf", due_by_ms),
             )
         )
         return sum(sizes)

@@ -57,6 +57,12 @@ def count_ready_and_delayed(db: sqlite3.Connection, name: str) -> int:
     return int(db.execute(f"SELECT count(*) FROM ({_WAITING})", {"queue": name}).fetchone()[0])
 
 
+def count_ready_and_due(db: sqlite3.Connection, name: str, now: float) -> int:
+    """Count a queue's ready messages, and the delayed ones that the next fetch makes ready."""
+    query = f"SELECT count(*) FROM ({_WAITING} AND due <= :now)"
+    return int(db.execute(query, {"queue": name, "now": now}).fetchone()[0])
+
+
 def purge_message_batch(db: sqlite3.Connection, name: str) -> int:
     """Delete up to `DELETE_BATCH_SIZE` ready or delayed messages, and return their number."""
     statement = f"DELETE FROM messages WHERE id IN ({_WAITING} LIMIT {DELETE_BATCH_SIZE})"
