@@ -45,8 +45,8 @@ check: $(DEV) ## check formatting, lint, types and import layers
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-test: $(DEV) ## run the quick tests
-	$(PYTEST) --dist worksteal --stage quick -o "testpaths=tests/released tests/unit tests/contract" $(ARGS)
+test: $(DEV) ## run the quick tests, which need no server
+	$(PYTEST) --dist worksteal --stage quick -o "testpaths=tests/released tests/unit" $(ARGS)
 
 # The directories with the longest tests come first, so that no long test runs alone at the end.
 # These tests wait more than the quick ones, so it takes four to fill two cores.

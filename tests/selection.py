@@ -7,8 +7,16 @@ from itertools import combinations_with_replacement
 
 import pytest
 
-#: These take long to start, and the integration tests start them anyway.
-SLOW_SERVERS = ("rabbitmq", "sqs", "cluster")
+#: The quick tests need nothing but Python. A test asks for a server with one of these fixtures, or with its variant.
+SERVER_FIXTURES = {
+    "redis_server",
+    "redis_cluster",
+    "tls_redis",
+    "postgres_server",
+    "rabbitmq_server",
+    "sqs_server",
+}
+SERVERS = ("redis", "postgres", "rabbitmq", "sqs")
 
 
 def add_options(parser: pytest.Parser) -> None:
@@ -71,9 +79,9 @@ def stage_of(item: pytest.Item) -> str:
     """Return "quick" for a test of `make test`, or "long" for one of `make test-integration`."""
     if item.get_closest_marker("slow"):
         return "long"
+    if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())) or runs_on(item, SERVERS):
+        return "long"
     if item.nodeid.startswith(("tests/unit/", "tests/released/")):
-        return "quick"
-    if item.nodeid.startswith("tests/contract/") and not runs_on(item, SLOW_SERVERS):
         return "quick"
     return "long"
 

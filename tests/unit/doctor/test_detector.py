@@ -99,6 +99,7 @@ HEALTHY = {
 @pytest.mark.full(except_for=["waves-0", "polling-0", "deploys-0", "bursts on a trickle-0", "flaky-0"])
 @pytest.mark.parametrize("seed", [0, *SEEDS[3:]])
 @pytest.mark.parametrize("name", HEALTHY)
+@pytest.mark.slow
 def test_healthy_hour_has_no_change(name, seed):
     traffic = Traffic(seed, 3600, HEALTHY[name])
     assert [change for second in range(30 + 10 * seed, 3600, 110) for change in traffic.changes(second)] == []

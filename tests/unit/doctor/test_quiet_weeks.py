@@ -23,6 +23,7 @@ def test_healthy_week_sends_nothing(seed, detect_every_s, monkeypatch):
 
 
 @pytest.mark.parametrize(("seed", "detect_every_s"), [(1, 600), *MORE_WEEKS])
+@pytest.mark.slow
 def test_each_stall_is_announced_once_and_ends(seed, detect_every_s, monkeypatch):
     records = QuietSystem(seed, STALLS, monkeypatch).watch(detect_every_s)
 

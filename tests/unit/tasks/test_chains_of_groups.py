@@ -118,6 +118,7 @@ def test_replaced_task_gets_the_results_of_the_final_group(make_shop, shape, pla
 
 @pytest.mark.parametrize("paused_level", [0, 1, 2])
 @pytest.mark.parametrize("form", ["groups", "after a task", "then a task", "in a header"])
+@pytest.mark.slow
 def test_workflow_can_be_explained_and_cancelled_at_each_level(make_shop, form, paused_level):
     shop = make_shop(Policy(concurrency=1))
     shop.app.set_current()

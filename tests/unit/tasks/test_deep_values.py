@@ -35,6 +35,7 @@ def test_keys_headers_and_unique_arguments(make_shop: MakeShop, value: object) -
     assert shop.take_queued() == []
 
 
+@pytest.mark.slow
 def test_pickled_arguments_event_keys_and_nested_sets(make_shop: MakeShop) -> None:
     shop = make_shop(Policy(pickle=True), UNIQUE)
     for send in (
