@@ -191,6 +191,11 @@ def declared_attributes(holder: object) -> dict[str, object]:
     return dict(takewhile(lambda item: item[0] != "__bound__", vars(holder).items()))
 
 
+def validates_with_pydantic(task: Any) -> bool:
+    """Return whether a task has `pydantic=True`, so that Celery converts its arguments to their annotated types."""
+    return task._dump_pydantic_arguments is not None
+
+
 def task_registry(app: Any) -> Any:
     """Return the app's task registry. The public `app.tasks` would finalize the app."""
     return app._tasks

@@ -129,6 +129,6 @@ def _require_commit(result: Any) -> None:
                 fix="wait after the atomic block, or send the call at once with apply_async(on_commit=False)",
             )
         if isinstance(each, ResultSet):
-            awaited += each.results
+            awaited += each.results or ()
         if getattr(each, "parent", None) is not None:
             awaited.append(each.parent)

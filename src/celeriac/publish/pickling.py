@@ -1,21 +1,32 @@
-"""Refuses a workflow or a map whose JSON message would change the arguments of a task that has `pickle`.
+"""Refuses a JSON message that would change the arguments of a task: its dictionary keys, or a pickled task's values.
 
 A later step, a link and an item of a map travel inside the message of another task, whose worker must not unpickle.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
+
+from kombu.utils import json
 
 from celeriac.backends.successors import all_tasks_of_canvases
 from celeriac.errors import SendingError
-from celeriac.internals.celery import MAP_TASKS
+from celeriac.internals.celery import MAP_TASKS, current_task, validates_with_pydantic
+from celeriac.message.dictionary_keys import has_changing_keys, lost_keys
 from celeriac.message.pickled import survives_json
 from celeriac.plan import policy_for
+from celeriac.protocols import ANNOTATED_CALL
+from celeriac.publish.continuations import is_continuation
 from celeriac.runtime import effective_task_policy, find_runtime
 
-#: The name of a task, and the values of its arguments.
-_Call = tuple[str, Iterable[Any]]
+
+class _Call(NamedTuple):
+    """A call of a task. `may_get_result` means that a workflow may put a result before its arguments."""
+
+    task: str
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    may_get_result: bool = False
 
 
 def require_intact_arguments(app: Any, name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> None:
@@ -24,10 +35,10 @@ def require_intact_arguments(app: Any, name: str, body: tuple[Any, Any, Mapping[
     if runtime is None:
         return
     plan = runtime.plan
-    for task, values in _carried_calls(name, body):
+    for task, args, kwargs, _ in _carried_calls(name, body):
         # Reading the tasks would finalize the app.
         policy = effective_task_policy(plan, app, task) if app.finalized else policy_for(plan, task)
-        if policy.pickle and not all(map(survives_json, values)):
+        if policy.pickle and not all(map(survives_json, chain(args, kwargs.values()))):
             raise SendingError(
                 "SEND-727",
                 f"{task} has pickle = true, but this call of it travels as JSON inside the message of another task, "
@@ -38,10 +49,58 @@ def require_intact_arguments(app: Any, name: str, body: tuple[Any, Any, Mapping[
             ).ending_with("The message was not sent.")
 
 
+def require_intact_keys(
+    app: Any, name: str, body: tuple[Any, Any, Mapping[str, Any]], headers: Mapping[str, Any]
+) -> None:
+    """Raise `SendingError` if the task of a new call would not find one of the dictionary keys in its arguments."""
+    args, kwargs, _ = body
+    sender = current_task()
+    # The result that a workflow passes on has been accepted, as has the rest of a running task.
+    if is_continuation(headers) or (sender is not None and str(sender.name).startswith("celery.")):
+        return
+    for call in (_Call(name, args, kwargs), *_carried_calls(name, body)):
+        # Celery's own tasks only carry calls.
+        if call.task.startswith("celery.") or not has_changing_keys(call.args, call.kwargs):
+            continue
+        # A task that this process lacks may have annotations.
+        task = app.tasks.get(call.task) if app.finalized or app.autofinalize else None
+        if task is not None and (keys := _find_lost_keys(task, call)):
+            kind = type(keys[0]).__name__
+            raise SendingError(
+                "SEND-946",
+                f"an argument of {call.task} has a dictionary key of type {kind}, which would arrive as text.",
+                at=call.task,
+                fix="use text keys, or define the task with @celeriac.task and annotate the parameter, as in "
+                f"dict[{kind}, ...]",
+            ).ending_with("The message was not sent.")
+
+
+def _find_lost_keys(task: Any, call: _Call) -> list[object]:
+    if validates_with_pydantic(task):
+        return []
+    args = list(call.args)
+    if getattr(task, "policy", None) is not None and task.policy.batch is not None:
+        args = [args]  # The function receives a list of calls.
+    keys = _keys_lost_in(task, args, call.kwargs)
+    if keys and call.may_get_result and not _keys_lost_in(task, [None, *args], call.kwargs):
+        return []
+    return keys
+
+
+def _keys_lost_in(task: Any, args: list[Any], kwargs: Mapping[str, Any]) -> list[object]:
+    try:
+        received = json.loads(json.dumps([args, kwargs]))
+    except TypeError, ValueError, RecursionError:
+        return []  # The encoder reports it.
+    if (annotated := getattr(task, ANNOTATED_CALL, None)) is not None:
+        received = annotated.restore_arguments(*received)
+    return list(lost_keys([args, kwargs], received))
+
+
 def _carried_calls(name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> Iterator[_Call]:
     args, kwargs, canvas = body
     if name in MAP_TASKS:
-        yield _call_of(name, args, kwargs)
+        yield from _calls_of(_Call(name, args, kwargs))
     pending = list(canvas.values())
     while pending:
         for signature in all_tasks_of_canvases(pending.pop()):
@@ -50,15 +109,16 @@ def _carried_calls(name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> Itera
             kwargs = signature.get("kwargs") or {}
             # Celery reports a malformed signature when its turn comes.
             if isinstance(task, str) and isinstance(args, list | tuple) and isinstance(kwargs, Mapping):
-                yield _call_of(task, args, kwargs)
+                yield from _calls_of(_Call(task, args, kwargs, not signature.get("immutable")))
             pending += map(signature["options"].get, ("link", "link_error"))
 
 
-def _call_of(name: str, args: Iterable[Any], kwargs: Mapping[str, Any]) -> _Call:
-    mapped = kwargs.get("task")
-    if name not in MAP_TASKS or not isinstance(mapped, Mapping):
-        return name, chain(args, kwargs.values())
-    items = kwargs.get("it") or ()
-    if name == "celery.starmap":
-        return mapped["task"], chain.from_iterable(items)
-    return mapped["task"], items
+def _calls_of(call: _Call) -> Iterator[_Call]:
+    """Yield a call, or one for each item if it is a map."""
+    mapped = call.kwargs.get("task")
+    if call.task not in MAP_TASKS or not isinstance(mapped, Mapping):
+        yield call
+        return
+    for item in call.kwargs.get("it") or ():
+        is_spread = call.task == "celery.starmap" and isinstance(item, list | tuple)
+        yield _Call(mapped["task"], item if is_spread else [item], {})

@@ -84,9 +84,9 @@ def test_copy_has_the_same_arguments_headers_and_options(app, value):
     assert (copy.message.properties["priority"], copy.time_limits[0]) == (3, 70)
 
 
-def test_tuples_and_numeric_keys_run_again_as_the_worker_received_them(app):
-    original, copy = run_again(app, [(1, "a")], {"source": {7: 8}})
-    assert (copy.args, copy.kwargs) == (original.args, original.kwargs) == ([[1, "a"]], {"source": {"7": 8}})
+def test_tuples_run_again_as_the_worker_received_them(app):
+    original, copy = run_again(app, [(1, "a")], {"source": (7, 8)})
+    assert (copy.args, copy.kwargs) == (original.args, original.kwargs) == ([[1, "a"]], {"source": [7, 8]})
 
 
 def test_trace_headers_do_not_keep_a_call_from_running_again(app):
