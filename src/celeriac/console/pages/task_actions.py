@@ -86,7 +86,10 @@ def reschedule_task(context: ConsoleContext, request: PageRequest) -> ActionResu
             fix="send eta, args or kwargs",
         )
     outcome = rescheduling.reschedule(context.plan, context.app(), task_id, due_at=due_at, change=change)
-    when = "" if due_at is None else f" It is due in {format_elapsed_seconds(max(due_at - time.time(), 0))}."
+    when = ""
+    if due_at is not None:
+        left_s = due_at - time.time()
+        when = f" It is due in {format_elapsed_seconds(left_s)}." if left_s > 0 else " It is due now."
     return ActionResult(f"Rescheduled task {task_id}.{when}", task_page_path(task_id), outcome)
 
 

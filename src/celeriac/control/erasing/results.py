@@ -2,6 +2,7 @@
 
 import re
 
+from kombu.utils.encoding import bytes_to_str
 lazy from celery import Celery
 
 from celeriac.backends.base import ResultBackend
@@ -30,7 +31,7 @@ def _list_rows(backend: SqlBackend) -> set[str]:
 
 
 def _list_keys(backend: RedisBackend) -> set[str]:
-    prefix = backend.task_keyprefix.decode()
+    prefix = bytes_to_str(backend.task_keyprefix)
     pattern = re.sub(r"[][*?\\]", r"\\\g<0>", prefix) + "*"
     keys = backend.client.scan_iter(match=pattern, count=_KEYS_PER_REQUEST)
     return {key.decode().removeprefix(prefix) for key in keys}
