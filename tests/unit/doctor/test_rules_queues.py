@@ -152,6 +152,7 @@ def test_queue_whose_idle_worker_has_died_is_trouble(system):
     (beside_others,) = shop.found("queue-unwatched")
     for found in (alone, beside_others):
         assert (found.level, "ago: killed by SIGKILL" in found.message) == ("trouble", True)
+    assert beside_others.title.endswith("because its worker died")
 
 
 def test_unrecorded_dead_letters_have_their_own_rule(system):
