@@ -1,4 +1,4 @@
-"""Sends the task that `[letters].handler` names. It continues accepted work, so a full queue does not refuse it."""
+"""Sends the task that `[letters].handler` names. Like an errback, it is accepted by a full queue."""
 
 from kombu.exceptions import OperationalError
 lazy from celery import Celery
@@ -8,9 +8,6 @@ from celeriac.events import emit
 from celeriac.message import TaskMessage, wire
 from celeriac.records import Letter
 from celeriac.runtime import find_runtime
-
-#: RabbitMQ refuses even accepted work, but keeps a delayed task until its queue has room.
-_DETOUR_S = 1
 
 
 def send_handler(app: Celery, letter: Letter) -> None:
@@ -25,13 +22,11 @@ def send_handler(app: Celery, letter: Letter) -> None:
     if handler is None or letter.task == handler:
         return
     marks = TaskMessage()
-    marks.once = wire.HELD_ONCE + wire.derived_name("handler", letter.id, letter.died_at)
-    args = (letter.task_id or "", letter.reason)
+    marks.once = wire.ERRBACK_ONCE + wire.derived_name("handler", letter.id, letter.died_at)
     try:
-        try:
-            app.send_task(handler, args, headers=dict(marks.headers))
-        except QueueFull:
-            app.send_task(handler, args, headers=dict(marks.headers), countdown=_DETOUR_S)
+        app.send_task(handler, (letter.task_id or "", letter.reason), headers=marks.headers)
+    except QueueFull as error:  # RabbitMQ has not even let it wait for room.
+        raise OperationalError(error.message) from error
     except OperationalError, BrokerUnavailable:
         raise
     except Exception as error:  # Trying again would keep every later letter from being recorded.
