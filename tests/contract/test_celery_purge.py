@@ -1,9 +1,10 @@
-"""Celery's own purge ends the turns of the ordered calls that it deletes."""
+"""Celery's own purge releases the turns and the claims of the calls that it deletes."""
 
 import pytest
 
+from applications.crash_shop import broker_url
 from applications.inline_shop import Shop
-from celeriac import Policy
+from celeriac import Policy, Unique
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])
@@ -31,4 +32,18 @@ def test_an_ordered_key_continues_after_a_purge(tmp_path, broker):
         assert operator.app.control.purge() == 2
         shop.a.delay("later")
         assert shop.work(until=lambda: "later" in shop.ran) == ["blocked", "later"]
+        assert purged.state == "REVOKED"
+
+
+@pytest.mark.slow
+def test_a_purge_of_rabbitmq_releases_a_claim(tmp_path, request):
+    stores = {"broker": broker_url("rabbitmq", request), "coordination": broker_url("redis", request)}
+    shop = Shop(tmp_path, Policy(unique=Unique()), name="purged", **stores)
+    with shop.app:
+        purged = shop.a.delay("refresh")
+        assert shop.a.delay("refresh").id == purged.id
+        shop.b.delay("plain")
+        assert shop.app.control.purge() == 2
+        assert shop.a.delay("refresh").id != purged.id
+        assert shop.work(until=lambda: shop.ran) == ["refresh"]
         assert purged.state == "REVOKED"

@@ -8,8 +8,11 @@ from weakref import WeakSet
 class PurgeObserver(Protocol):
     """Acts before and after a queue is purged."""
 
-    def around_purge(self, channel: Any, queue: str) -> AbstractContextManager[None]:
-        """Return the context in which a channel purges a queue. The channel may belong to any broker."""
+    def around_purge(self, channel: Any, queue: str) -> AbstractContextManager[int]:
+        """Return the context in which a channel purges a queue. The channel may belong to any broker.
+
+        Its value is the number of messages that the observer has taken out of the queue.
+        """
 
 
 #: A channel does not know its app, so each app has an observer here for as long as it exists.
@@ -17,12 +20,13 @@ PURGE_OBSERVERS: WeakSet[PurgeObserver] = WeakSet()
 
 
 class ObservedPurgeMixin:
-    """For a virtual channel that is also a `driver.EditableChannel`."""
+    """For a channel that is a `driver.EditableChannel`, or that keeps the messages which it has fetched."""
 
     def queue_purge(self, queue: str, **options: Any) -> Any:
         """Delete a queue's waiting messages, and return their number."""
         stock: Any = super()
         with ExitStack() as observed:
-            for observer in list(PURGE_OBSERVERS):
-                observed.enter_context(observer.around_purge(self, queue))
-            return stock.queue_purge(queue, **options)
+            taken = sum(
+                observed.enter_context(each.around_purge(self, queue)) for each in list(PURGE_OBSERVERS)
+            )
+            return taken + (stock.queue_purge(queue, **options) or 0)

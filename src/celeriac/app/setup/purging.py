@@ -3,16 +3,21 @@
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import filterfalse
+from operator import attrgetter
 from typing import Any
 
 from celery import Celery
+from kombu import Queue
 
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow import get_flow_control
+from celeriac.flow.identity import policy_has_flow_control
 from celeriac.lazy_names import loaded_names
 from celeriac.message import wire
 from celeriac.message.wire import MessageFilter
+from celeriac.transports.driver import EditableChannel
 from celeriac.transports.purging import PURGE_OBSERVERS
 lazy from celeriac.worker.revoking import record_messages_as_revoked
 
@@ -33,16 +38,31 @@ class _CallRevoker:
         self._app = app
 
     @contextmanager
-    def around_purge(self, channel: Any, queue: str) -> Iterator[None]:
+    def around_purge(self, channel: Any, queue: str) -> Iterator[int]:
         """Take the calls before the purge, and end them after it, so that it spares their successors."""
         taken: list[Any] = []
+        fetched = 0
         if self._may_know_calls(channel, queue):
-            for page in channel.hide_and_revoke_matching([queue], MessageFilter(), time.time() + _HIDE_FOR_S):
-                taken += filter(_holds_something, page)
-        yield
+            if isinstance(channel, EditableChannel):
+                for page in channel.hide_and_revoke_matching(
+                    [queue], MessageFilter(), time.time() + _HIDE_FOR_S
+                ):
+                    taken += filter(_holds_something, page)
+            elif self._has_flow_control():
+                fetched, taken = _fetch_calls(channel, queue)
+        yield fetched
         if taken:
             # A process that only sends does not load the worker's modules.
-            record_messages_as_revoked(self._app, taken)
+            record_messages_as_revoked(self._app, taken, acks=bool(fetched))
+        if fetched:
+            for unreadable in filterfalse(attrgetter("acknowledged"), taken):
+                unreadable.ack()
+
+    def _has_flow_control(self) -> bool:
+        """Return whether it is worth fetching a whole queue, which is far slower than purging it."""
+        context = get_flow_control(self._app).context
+        policies = (*context.plan.tasks.values(), *context.registered_task_policies().values())
+        return any(map(policy_has_flow_control, policies))
 
     def _may_know_calls(self, channel: Any, queue: str) -> bool:
         flow = get_flow_control(self._app)
@@ -55,7 +75,22 @@ class _CallRevoker:
             return False
 
 
+def _fetch_calls(channel: Any, name: str) -> tuple[int, list[Any]]:
+    """Empty a queue that cannot be searched. Return the number of its messages, and those that hold something."""
+    queue = Queue(name, channel=channel)
+    waiting = queue.queue_declare(passive=True).message_count
+    count = 0
+    kept = []
+    while count < waiting and (message := queue.get()) is not None:
+        count += 1
+        if _holds_something(message):
+            kept.append(message)
+        else:
+            message.ack()
+    return count, kept
+
+
 def _holds_something(message: Any) -> bool:
     """Decide by the headers, because `celery purge` does not import the tasks' policies."""
-    headers = message.headers
+    headers = message.headers or {}
     return wire.has_limit_key(headers) or wire.has_caller(headers) or wire.names_journal(headers)
