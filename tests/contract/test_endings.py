@@ -281,16 +281,23 @@ def test_a_call_that_a_newer_one_has_superseded_cleans_up(shop):
     assert (shop.ran, old.state, waiting_letters(shop)) == (["old", "new", "cleaned old"], "REVOKED", [])
 
 
-def test_a_cleanup_that_fails_with_an_expected_error_leaves_a_dead_letter(shop):
-    @shop.task(throws=(ValueError,))
+@pytest.mark.parametrize("state", ["running", "suspended"])
+@pytest.mark.parametrize(
+    "options", [{"throws": (ValueError,)}, {"policy": Policy(dead_letter=False)}], ids=["throws", "policy"]
+)
+def test_a_failed_cleanup_leaves_a_dead_letter_although_a_failure_would_not(shop, state, options):
+    @shop.task(**options)
     def job():
         with celeriac.on_cancel("undo", int, "not a number"):
+            if state == "running":
+                celeriac.step("work", lambda: bool(cancel(shop, result.id)))
             celeriac.receive("go")
 
     result = job.delay()
     shop.drain()
-    cancel(shop, result.id)
-    shop.drain()
+    if state == "suspended":
+        cancel(shop, result.id)
+        shop.drain()
     assert len(waiting_letters(shop)) == 1
 
 
@@ -469,3 +476,26 @@ def test_a_parent_that_waits_again_gets_the_result_of_a_child_that_it_had_left(s
     celeriac.tell("reminded", app=shop.app)
     settle(shop)
     assert (result.result, shop.ran) == ("primary", ["primary"])
+
+
+def test_a_cancellation_runs_the_coroutines_that_finally_starts_but_no_earlier_ones(shop):
+    async def branch():
+        await celeriac.astep("work", lambda: bool(cancel(shop, result.id)))
+        await celeriac.astep("ship", shop.note, "shipped")
+
+    async def slow_branch(is_in_finally):
+        await is_in_finally.wait()
+        await celeriac.astep("bill", shop.note, "billed")
+
+    @shop.task
+    async def job():
+        is_in_finally = asyncio.Event()
+        try:
+            await asyncio.gather(branch(), slow_branch(is_in_finally))
+        finally:
+            is_in_finally.set()
+            await asyncio.shield(celeriac.astep("release", shop.note, "released"))
+
+    result = job.delay()
+    shop.drain()
+    assert (shop.ran, result.state) == (["released"], "REVOKED")

@@ -14,6 +14,7 @@ from celeriac.flow.waits.value_types import find_class, reference_to, subclasses
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 
 _HANDLED = "celeriac_is_handled"
+_FAILED_CLEANUP = "celeriac_is_failed_cleanup"
 _MAX_TEXT_CHARS = 10_000
 #: Built-in exceptions keep these outside of their `__dict__` and their arguments.
 _BUILTIN_FIELDS = {OSError: ("filename", "filename2"), ImportError: ("name", "path")}
@@ -38,6 +39,16 @@ def mark_as_handled(error: BaseException, step: str) -> None:
                 f'The task went on after this failure of the step "{step}", so every later run raises it again. '
                 "To try the step again, replay the task with --from-step."
             )
+
+
+def mark_as_failed_cleanup(error: BaseException) -> None:
+    """Record that a cancelled task has raised this exception. Its first message cannot show that it has a journal."""
+    vars(error)[_FAILED_CLEANUP] = True
+
+
+def is_failed_cleanup(error: BaseException | None) -> bool:
+    """Return whether `mark_as_failed_cleanup` has been called for an exception."""
+    return hasattr(error, _FAILED_CLEANUP)
 
 
 def related_errors(error: BaseException | None) -> Iterator[BaseException]:

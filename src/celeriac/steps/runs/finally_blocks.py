@@ -4,12 +4,14 @@ A cancellation must let the steps in such a block run. If the `try` has ended no
 is in one, so this reads the exception table that Python has compiled for each function on the stack.
 """
 
+import asyncio
 import dis
 import inspect
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType, FrameType
+from typing import Any
 
 #: The frames from here on belong to the worker, an event loop or a thread, and not to the task.
 _CALLERS_OF_TASKS = ("celeriac.tasks.running", "asyncio.events", "concurrent.futures.thread", "threading")
@@ -34,13 +36,23 @@ def is_in_finally() -> bool:
     return any(frame.f_lineno in _finally_lines(frame.f_code) for frame in _frames_of_task())
 
 
+def is_awaiting_in_finally(task: asyncio.Task[Any]) -> bool:
+    """Return whether another asyncio task is suspended in a `finally` block."""
+    graph = asyncio.capture_call_graph(task)
+    frames = [] if graph is None else [entry.frame for entry in graph.call_stack]
+    return any(frame.f_lineno in _finally_lines(frame.f_code) for frame in frames if not _is_library(frame))
+
+
+def _is_library(frame: FrameType) -> bool:
+    return (frame.f_globals.get("__name__") or "").startswith(_LIBRARIES)
+
+
 def _frames_of_task() -> Iterator[FrameType]:
     frame = inspect.currentframe()
     while frame is not None:
-        module = frame.f_globals.get("__name__") or ""
-        if module in _CALLERS_OF_TASKS:
+        if frame.f_globals.get("__name__") in _CALLERS_OF_TASKS:
             return
-        if not module.startswith(_LIBRARIES):
+        if not _is_library(frame):
             yield frame
         frame = frame.f_back
 
