@@ -6,6 +6,7 @@ from typing import Any, override
 
 from celery import Celery, bootsteps
 
+from celeriac.backends.chords import ChordBackend
 from celeriac.backends.sql import SqlBackend
 from celeriac.connections import SQL_SCHEMES
 from celeriac.payloads import payload_store_of
@@ -23,13 +24,18 @@ def _result_chores(app: Celery) -> Iterator[Chore]:
         # A row then stays for at most twice its lifetime.
         every_s = min(max(backend.expires or _LONGEST_INTERVAL_S, _SHORTEST_INTERVAL_S), _LONGEST_INTERVAL_S)
         yield Chore("results", backend.delete_expired, every_s, "results.not_deleted")
+    elif isinstance(backend, ChordBackend):
+        yield Chore("chords", backend.chords.start_expiries)
 
 
 def _coordination_chores(app: Celery) -> Iterator[Chore]:
     flow = flow_of(app)
-    if flow is None or flow.context.plan.coordination.partition(":")[0].partition("+")[0] not in SQL_SCHEMES:
+    if flow is None:
         return
     context = flow.context
+    if context.plan.coordination.partition(":")[0].partition("+")[0] not in SQL_SCHEMES:
+        yield Chore("coordination keys", lambda: context.store.delete_expired())  # noqa: PLW0108 - opens the store
+        return
 
     def delete_expired() -> bool:
         return context.overrides.reader.get().may_have_expired_rows() and context.store.delete_expired()

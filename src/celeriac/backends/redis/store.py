@@ -11,12 +11,18 @@ from redis import exceptions
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.backends.order import TaskAttempt
 from celeriac.connections.redis_errors import RedisErrorKind, classify_error, error_message
+from celeriac.connections.redis_expiry import EXPIRY_FUNCTIONS
 from celeriac.connections.redis_scripts import ScriptRunner
 from celeriac.connections.scripts import LuaScript, fit_arguments, read_script
 from celeriac.errors import ResultsError, ResultsUnavailable
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}
+#: These write the keys of an unfinished chord.
+_SCRIPTS |= {
+    name: LuaScript(EXPIRY_FUNCTIONS + _SCRIPTS[name].text.decode())
+    for name in ("add", "arrive", "conclude", "expect", "expire_failed", "structure")
+}
 #: `arrive.lua`, followed by `write.lua` for the task's result unless the chord is complete. The arguments of the latter
 #: come last. It returns "stored" instead of "wait" if it accepted the result.
 _SCRIPTS["arrive_and_write"] = LuaScript(f"""
@@ -48,7 +54,10 @@ class ResultScriptRunner:
 
     def run(self, name: str, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
         """Run a script and return its reply."""
-        script = _SCRIPTS[name]
+        return self.run_script(_SCRIPTS[name], keys, arguments)
+
+    def run_script(self, script: LuaScript, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
+        """Like `run`, for a script that has no name here."""
         with translating_errors():
             if self._runner is None:
                 # Backends that share a client also share the runner's connections.

@@ -1,5 +1,6 @@
 -- Increase a chord's expected size by one. Repeating the call after a lost reply has no effect.
--- KEYS: 1 the number of added tasks (.t), 2 a marker for this task, 3 the claim on the body (.c).
+-- KEYS: 1 the number of added tasks (.t), 2 a marker for this task, 3 the claim on the body (.c), 4 the index of
+--   deadlines.
 -- ARGV: 1 the TTL of the number in ms, 2 the TTL of the marker in ms.
 do -- lets the script run when memory is full; see write.lua
   local ttl = redis.call('PTTL', KEYS[1])
@@ -9,4 +10,4 @@ if not redis.call('SET', KEYS[2], '1', 'NX', 'PX', ARGV[2]) or redis.call('GET',
   return
 end
 redis.call('INCR', KEYS[1])
-redis.call('PEXPIRE', KEYS[1], ARGV[1])
+expire(KEYS[4], KEYS[1], ARGV[1])

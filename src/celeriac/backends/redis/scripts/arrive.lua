@@ -1,7 +1,8 @@
 -- Record the outcome of one header task of a chord, in the keys that stock Celery uses.
 -- KEYS: 1 outcomes (.j), 2 the number of added tasks (.t), 3 the original size (.s), 4 task names (.d, since Celery
 --   5.7), 5 the claim on the body (.c, since 5.7), 6 the header's structure, 7 the task's result, 8 its run, 9 the
---   chord in format 1, 10 the index of the size keys that were missing when an outcome arrived.
+--   chord in format 1, 10 the index of the size keys that were missing when an outcome arrived, 11 the index of
+--   deadlines.
 -- ARGV: 1 the task's name in the header, 2 its position, 3 the payload, 4 the task id as encoded in the payload, 5 "1"
 --   if outcomes are ordered, 6 the TTL of an unfinished chord in ms (0: until it fires), 7 the TTL in ms of keys that
 --   stock workers may leave behind, 8 the TTL of a claim in ms, 9 "1" if the payload is the task's stored result, 10
@@ -76,14 +77,14 @@ if counts then
 end
 for k = 1, 3 do
   if ARGV[6] == '0' then
-    redis.call('PERSIST', KEYS[k]) -- stock workers set the same TTL as for results
+    persist(KEYS[11], KEYS[k]) -- stock workers set the same TTL as for results
   else
-    redis.call('PEXPIRE', KEYS[k], ARGV[6])
+    expire(KEYS[11], KEYS[k], ARGV[6])
   end
 end
-redis.call('PEXPIRE', names, ARGV[7])
-if redis.call('PTTL', KEYS[6]) >= 0 then
-  redis.call('PEXPIRE', KEYS[6], ARGV[7])
+expire(KEYS[11], names, ARGV[7])
+if redis.call('PTTL', KEYS[6]) >= 0 or redis.call('ZSCORE', KEYS[11], KEYS[6]) then
+  expire(KEYS[11], KEYS[6], ARGV[7])
 end
 local size = redis.call('GET', KEYS[3])
 local arrived = redis.call(count, parts)

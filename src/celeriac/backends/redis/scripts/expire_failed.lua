@@ -1,7 +1,8 @@
 -- Set the remaining lifetime of a chord, if it has failed.
--- KEYS: 1 the claim on the body (.c), then the chord's other keys. ARGV: 1 the TTL in ms.
+-- KEYS: 1 the claim on the body (.c), the chord's other keys, and the index of deadlines.
+-- ARGV: 1 the TTL in ms.
 if redis.call('GET', KEYS[1]) == 'failed' then
-  for _, key in ipairs(KEYS) do
-    redis.call('PEXPIRE', key, ARGV[1])
+  for k = 1, #KEYS - 1 do
+    expire(KEYS[#KEYS], KEYS[k], ARGV[1])
   end
 end
