@@ -77,7 +77,6 @@ class World:
 
     def keep_running(self, worker):
         """Let a worker renew its claim whenever a starting one waits for that."""
-        self.patch.setattr(coordination_claim, "RENEW_EVERY_S", 0)
         self.patch.setattr(coordination_claim, "time", SimpleNamespace(sleep=lambda _: run_chores(worker)))
 
     def let_claims_expire(self, url):
@@ -278,7 +277,6 @@ def broker_replaced_while_the_old_workers_run(world):
     state = world.postgres()
     with ExitStack() as lost:
         old = world.start("worker", state=state, broker=world.own_redis(stack=lost))
-    world.patch.setattr(coordination_claim, "RENEW_EVERY_S", 0)
     world.let_claims_expire(state)
     expire = coordination_claim.time.sleep
     steps = [lambda _: run_chores(old), expire]

@@ -14,7 +14,7 @@ from redis import Redis
 
 from celeriac import Policy, outbox
 from celeriac.app.checks import process as process_checks
-from celeriac.app.deployment import coordination_claim, store_record
+from celeriac.app.deployment import store_record
 from celeriac.app.deployment.broker_notes import BrokerNotes, note_name
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
 from celeriac.cli.services import _pass_start_checks
@@ -302,8 +302,7 @@ def test_worker_that_cannot_read_its_store_leaves_the_record(process, redis_serv
 
 
 @pytest.mark.parametrize("broker", BROKERS[1:], indirect=True)
-def test_running_worker_restores_a_lost_record(process, redis_server, monkeypatch):
-    monkeypatch.setattr(coordination_claim, "RENEW_EVERY_S", 0)
+def test_running_worker_restores_a_lost_record(process, redis_server):
     worker = process("worker", coordination=redis_server.database(2))
     plan = worker.celeriac.plan
     with BrokerNotes(plan).open() as notes:

@@ -7,6 +7,7 @@ them, so a restored backup or a replaced broker needs no command.
 
 import secrets
 import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -37,20 +38,19 @@ from celeriac.redaction import redacted_url
 from celeriac.system.deadlines import deadline
 from celeriac.system.presence import Presence, is_present, taking_turns
 
-#: Workers look at the claim this often, and the first to find it that old renews it.
-RENEW_EVERY_S = 12.0
-_TTL = timedelta(seconds=45)
+#: Each worker looks at the claim this often, and renews it unless another has done so in the meantime.
+RENEW_EVERY_S = 20.0
+_TTL = timedelta(seconds=50)
 _POLL_S = 1.0
 #: The transport options that divide one server into separate brokers.
 _PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
 
 
 class _Claim(msgspec.Struct, frozen=True):
-    """The broker of the running workers: its id, and a digest of its URL. The time is on the store's clock."""
+    """The broker of the running workers: its id, and a digest of its URL."""
 
     broker: str
     address: str
-    renewed_at: float
 
 
 class CoordinationClaim:
@@ -68,6 +68,7 @@ class CoordinationClaim:
         self._key = f"{plan.name[:100]}:broker"
         self._file = sqlite_file(plan.coordination, plan.folder)
         self._presences: list[Presence] = []
+        self._seen_version = ABSENT
         self.notes: dict[str, str] = {}
 
     @property
@@ -108,18 +109,21 @@ class CoordinationClaim:
         ):
             self._acquire_server(store)
 
-    def is_due(self, store: Coordination) -> bool:
-        """Return whether no worker has renewed the claim lately. This raises the store's errors."""
-        found = store.load_document(self._key)
-        claim = _decode(found.value if found else b"")
-        return claim is None or claim.renewed_at + RENEW_EVERY_S <= store.clock.now()
+    def renew(self, store: Coordination, reach_broker: Callable[[bool], object]) -> None:
+        """Renew the claim, unless a worker has just done so or another broker's workers have it.
 
-    def renew(self, store: Coordination) -> None:
-        """Renew the claim, unless another broker's workers have it. This raises the store's errors."""
+        Args:
+            store: The coordination store, whose errors propagate.
+            reach_broker: Called first, with whether the claim is missing. It raises if the broker is unavailable.
+        """
+        own = self.notes[self._note]
         value, version = store.load_document(self._key) or (b"", ABSENT)
         claim = _decode(value)
-        if claim is None or claim.broker == self.notes[self._note]:
-            self._write_claim(store, version, self.notes[self._note])
+        is_unchanged = version == self._seen_version
+        self._seen_version = version
+        if claim is None or (claim.broker == own and is_unchanged):
+            reach_broker(claim is None)
+            self._write_claim(store, version, own)
 
     def close(self) -> None:
         """Give up the claim on a file."""
@@ -192,8 +196,9 @@ class CoordinationClaim:
         return None
 
     def _write_claim(self, store: Coordination, version: int, broker: str) -> bool:
-        value = msgspec.json.encode(_Claim(broker, self._address, store.clock.now()))
-        return store.compare_and_swap(self._key, version, value, _TTL) != ABSENT
+        value = msgspec.json.encode(_Claim(broker, self._address))
+        self._seen_version = store.compare_and_swap(self._key, version, value, _TTL)
+        return self._seen_version != ABSENT
 
     def _read_id(self) -> str | None:
         """Return the broker's id, "" if it has none, or None if it is unavailable."""
