@@ -124,7 +124,7 @@ def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, m
     with open_console(shop) as console:
         page = console.get(f"/tasks/{task_id}").text
         assert "2 of 4 (50%)" in page
-        assert '<option value="unpack">' in page
+        assert ">Step 2</option>" in page
         # The plan hides arguments, and a cursor can contain them.
         assert "order-1" not in page + console.get(f"/tasks/{task_id}", headers=JSON).text
         assert "order-1" in console.get(f"/tasks/{task_id}?reveal=true").text
@@ -162,7 +162,7 @@ def test_a_waiting_task_gets_values_from_the_command_and_the_console_and_compens
         assert "CONSOLE-060" in console.post(f"/tasks/{task_id}/tell", json={"event": "paid"}).text
         assert console.post(f"/tasks/{task_id}/tell", json={"value": [True]}).status_code == 200
     wait_for_question("{'ok': 1}", "[True]")
-    assert "runs its on_cancel" in shop.celeriac("cancel", task_id).stdout
+    assert "runs its cleanup" in shop.celeriac("cancel", task_id).stdout
     eventually(lambda: json.loads(shop.celeriac("why", task_id, "--json").stdout)["verdict"] == "revoked")
     assert lines(shop, "ran") == ["{'ok': 1}", "[True]", "undone"]
 
