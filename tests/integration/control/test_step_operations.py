@@ -124,7 +124,7 @@ def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, m
     with open_console(shop) as console:
         page = console.get(f"/tasks/{task_id}").text
         assert "2 of 4 (50%)" in page
-        assert ">Step 2</option>" in page
+        assert ">unpack</option>" in page
         # The plan hides arguments, and a cursor can contain them.
         assert "order-1" not in page + console.get(f"/tasks/{task_id}", headers=JSON).text
         assert "order-1" in console.get(f"/tasks/{task_id}?reveal=true").text
