@@ -1,16 +1,40 @@
 """The projects that this process has found to be Django sites, whose default database may have the outbox table."""
 
 from pathlib import Path
+from typing import NamedTuple
+
+from celeriac.plan.postgres import parse_url
 
 SITE_OUTBOX_URL = "django://default"
-_folders: set[Path] = set()
+_THIS_HOST = ("", "localhost", "127.0.0.1", "::1")
 
 
-def register_django_site(folder: Path) -> None:
+class SiteDatabase(NamedTuple):
+    """The `HOST` and the `NAME` of a site's default database."""
+
+    host: str
+    name: str
+
+    def has_broker(self, url: str) -> bool:
+        """Return whether a PostgreSQL broker is in this database, or in another one that Django manages."""
+        broker = parse_url(url)
+        if broker.django_alias is not None:
+            return True
+        host = broker.options.get("host", "")
+        is_same_host = host == self.host or (host in _THIS_HOST and self.host in _THIS_HOST)
+        return is_same_host and broker.options.get("dbname") == self.name
+
+
+_databases: dict[Path, SiteDatabase] = {}
+
+
+def register_django_site(folder: Path, database: SiteDatabase) -> None:
     """Give the plans in a folder the site's outbox, unless they have another."""
-    _folders.add(folder.resolve())
+    _databases[folder.resolve()] = database
 
 
-def is_django_site(folder: Path) -> bool:
-    """Return whether the plans in a folder have been given a site's outbox."""
-    return bool(_folders) and (folder in _folders or folder.resolve() in _folders)
+def find_site_database(folder: Path) -> SiteDatabase | None:
+    """Return the database of the Django site whose plans are in a folder."""
+    if not _databases:
+        return None
+    return _databases.get(folder) or _databases.get(folder.resolve())

@@ -20,7 +20,7 @@ from celeriac.errors import CeleriacError, PlanError
 from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.internals.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.plan import Plan, check
-from celeriac.plan.django_sites import register_django_site
+from celeriac.plan.django_sites import SiteDatabase, register_django_site
 from celeriac.plan.model import DJANGO_APP
 from celeriac.runtime import runtime_of
 from celeriac.tasks import Runtime
@@ -72,8 +72,10 @@ def project_app() -> Celery:
 
 def _offer_outbox(plan: Plan) -> None:
     """Make the table that this app's migration creates the plan's outbox, if the outbox supports the database."""
-    if connections["default"].vendor in ("postgresql", "sqlite"):
-        register_django_site(plan.folder)
+    connection = connections["default"]
+    if connection.vendor in ("postgresql", "sqlite"):
+        host, name = (str(connection.settings_dict[key]) for key in ("HOST", "NAME"))
+        register_django_site(plan.folder, SiteDatabase(host, name))
 
 
 def _existing_celery_app() -> Celery | None:
