@@ -20,7 +20,6 @@ from celeriac.message.canvas import canvas_ids_of_task, upcoming_task_ids
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import flow_of
 from celeriac.worker.late_revokes import sparing_newer_calls
-from celeriac.worker.revoking import try_to_request_cleanups
 
 #: The field of the revoke command that names canvases, and that of the reply, which has their tasks on the worker.
 #: Earlier releases ignore it, whereas a separate command would make them log an error.
@@ -46,17 +45,11 @@ def markers_in(arguments: Mapping[str, Any]) -> list[str]:
 
 
 def is_in_cancelled_canvas(app: Celery, message: Any) -> bool:
-    """Return whether a received message must be revoked. One that owes a cleanup runs that instead."""
+    """Return whether a received message must be revoked."""
     canvas_ids = canvas_ids_of_task(message.headers, message.payload)
     if not canvas_ids:
         return False
     task = TaskMessage(headers=message.headers)
-    if not _is_marked(app, task, canvas_ids):
-        return False
-    return not try_to_request_cleanups(app, [task.id])
-
-
-def _is_marked(app: Celery, task: TaskMessage, canvas_ids: set[str]) -> bool:
     flow = flow_of(app)
     markers = list(map(marker_of, canvas_ids))
     if attempt.is_replay(task.headers):

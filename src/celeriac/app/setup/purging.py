@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import Any
 
 from celery import Celery
-from kombu import Queue
+from kombu.entity import Queue
 
 from celeriac.errors import CoordinationError
 from celeriac.events import emit

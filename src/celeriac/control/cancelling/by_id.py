@@ -17,7 +17,6 @@ from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.control.listing.following import follow_ids
 from celeriac.control.listing.membership import UNDECODABLE, UNSEARCHABLE
-from celeriac.errors import CeleriacError
 from celeriac.flow import get_flow_control
 from celeriac.flow.interventions.revocations import marker_of, store_cancellations
 from celeriac.pending import TaskFilter
@@ -62,19 +61,6 @@ def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
             control.revoke(steps)
 
 
-def hold_back_dead_members(app: Celery, names: Sequence[str]) -> list[str]:
-    """Keep a replay from continuing cancelled workflows, and return a sentence if that has failed.
-
-    Args:
-        names: The markers of their canvases, or the ids of their dead tasks.
-    """
-    try:
-        store_cancellations(get_flow_control(app).context, names)
-    except CeleriacError, OSError:
-        return ["The cancellation was not stored, so a replay would still run a workflow's dead letters."]
-    return []
-
-
 def _cancel_canvases(
     plan: Plan, app: Celery, pending: PendingTasks, result: CancelResult, *, abandon_cleanup: bool
 ) -> CancelResult:
@@ -86,7 +72,7 @@ def _cancel_canvases(
         names += [*result.stopped, *result.told]
     if not names:
         return result
-    unstored = hold_back_dead_members(app, list(map(marker_of, names)))
+    store_cancellations(get_flow_control(app).context, list(map(marker_of, names)))
     if not supports_remote_control(app):
         return result
     members: dict[str, set[str]] = {}
@@ -127,8 +113,6 @@ def _cancel_canvases(
     unseen = result.unseen or tuple(gaps)
     if plan.records is None:
         unseen += tuple(on_workers.warnings)
-    if followed:
-        unseen += tuple(unstored)
     return msgspec.structs.replace(
         result,
         unsent=tuple(prevented),

@@ -10,10 +10,9 @@ lazy from celery import Celery
 from celeriac.control.cancelling.lookups import read_result_state
 from celeriac.control.fleet.worker_queries import REPLY_TIMEOUT_S, open_remote_control
 from celeriac.control.listing.following import CanvasTasks
-from celeriac.errors import CeleriacError
+from celeriac.flow import get_flow_control
 from celeriac.flow.interventions.revocations import marker_of, store_revocations
 from celeriac.plan import Plan
-from celeriac.runtime import flow_of
 from celeriac.units import format_names
 from celeriac.worker.cancelled_canvases import CANVASES, build_revoke_arguments
 
@@ -32,10 +31,11 @@ def cancel_on_workers(plan: Plan, app: Celery, names: Sequence[str]) -> WorkerRe
 
     Raises:
         BrokerError: If the broker is unreachable.
+        CoordinationError: If the decision cannot be stored.
     """
     # The marker of a canvas that has failed would revoke the replay of its dead letter.
     markers = [marker_of(name) for name in names if read_result_state(app, name) != FAILURE]
-    is_stored = _store_markers(app, markers)
+    store_revocations(get_flow_control(app).context, markers)
     with open_remote_control(plan, app) as control:
         arguments = build_revoke_arguments(names, markers)
         replies = control.broadcast("revoke", arguments=arguments, reply=True, timeout=REPLY_TIMEOUT_S)
@@ -49,24 +49,8 @@ def cancel_on_workers(plan: Plan, app: Celery, names: Sequence[str]) -> WorkerRe
     warnings = []
     if unaware := sorted(worker for worker, answer in answers.items() if CANVASES not in answer):
         workers = format_names(unaware, _MAX_WORKERS_NAMED)
-        warnings.append(_describe_risk(f"on workers that run an earlier release or stock Celery: {workers}"))
-    if not is_stored:
         warnings.append(
-            _describe_risk("on a worker that starts later, because the cancellation was not stored")
+            "If an id is that of a chain, group or chord, its other tasks still run on workers that run an earlier "
+            f"release or stock Celery: {workers}."
         )
     return WorkerReplies(dict(held), warnings)
-
-
-def _store_markers(app: Celery, markers: Sequence[str]) -> bool:
-    flow = flow_of(app)
-    if flow is None:
-        return False
-    try:
-        store_revocations(flow.context, markers)
-    except CeleriacError, OSError:
-        return False
-    return True
-
-
-def _describe_risk(where: str) -> str:
-    return f"If an id is that of a chain, group or chord, its other tasks still run {where}."
