@@ -13,6 +13,7 @@ the end of the previous one. The wait is limited, because that one may be paused
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from copy import copy
 from functools import partial
 from typing import Any, cast
@@ -32,7 +33,8 @@ from celeriac.message.full_queues import mark_as_accepted
 from celeriac.message.links import with_stable_ids
 from celeriac.protocols import Args, BoundTask
 from celeriac.runtime import runtime_of
-from celeriac.security.hiding import hide_error, is_encrypted_request
+from celeriac.security import message_guard_of
+from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
 from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 
@@ -99,8 +101,11 @@ def _send_failed_call(handler: Signature, request: Context, encode: Callable[[],
     message = _message_of(handler)
     message.errback = f"{message.errback}{FAILED_SUFFIX}"
     options = {"parent_id": request.id, "root_id": request.root_id or request.id, "add_to_parent": False}
+    # Its errors may quote an encrypted task's data, and a worker's main process has no current task to show that.
+    guard = message_guard_of(handler.app) if is_encrypted_request(request) else None
     try:
-        handler.apply_async(encode(), argsrepr="(request, exc, traceback)", **options)
+        with USED_KEYS.set({guard.key_ring.newest}) if guard else nullcontext():
+            handler.apply_async(encode(), argsrepr="(request, exc, traceback)", **options)
     except Reject:
         raise  # The worker is stopping, and requeues the failed task.
     except Exception as error:

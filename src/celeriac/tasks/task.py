@@ -13,7 +13,6 @@ from celeriac.steps.journals.stored_errors import is_final
 from celeriac.steps.runs.run import forgiven_retries
 from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.awaited_sends import warn_if_awaited
-from celeriac.tasks.backoff import with_forgiven_retries
 from celeriac.tasks.large_calls import is_unloaded
 from celeriac.tasks.policy import REQUEST, STRATEGY, set_policy
 from celeriac.tasks.running import wrap_task_run
@@ -66,10 +65,9 @@ class Task(celery.Task):
         """
         if is_final(exc) or (isinstance(exc, PayloadError) and is_unloaded(self.request)):
             raise exc
-        task = cast("BoundTask", self)
         if max_retries is not None:
-            max_retries += forgiven_retries(task)
-        stock: Any = super(Task, cast("Task", with_forgiven_retries(task)))
+            max_retries += forgiven_retries(cast("BoundTask", self))
+        stock: Any = super()
         return stock.retry(args, kwargs, exc, throw, eta, countdown, max_retries, **options)
 
     @override

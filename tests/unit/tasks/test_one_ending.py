@@ -1,14 +1,20 @@
 """A run has one ending, an automatic retry starts from the message, and started work does not expire."""
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import timedelta
 
 import celery
 import pytest
 from celery import chord
-from celery.exceptions import Ignore
+from celery.app.task import Context
+from celery.exceptions import Ignore, WorkerLostError
 
 from celeriac import Policy, Retry
+from celeriac.plan import Security
+from celeriac.security.encryption import new_key
+from celeriac.security.hiding import HIDDEN
+from support.inline_worker import InlineWorker
+from support.messages import take_all
 
 AT_ONCE = Policy(retry=Retry(limit=2, backoff=timedelta()))
 BASES = pytest.mark.parametrize("base", [{}, {"base": celery.Task}], ids=["own class", "Celery's class"])
@@ -58,6 +64,17 @@ def test_an_automatic_retry_gets_the_arguments_that_were_sent(make_shop, base, w
     shop.work()
     getattr(task, way)((["ann", "bob"], {"dry_run": True}))
     assert shop.work() == [("bob", True)] * 3
+
+
+def test_a_policy_does_not_retry_an_error_that_the_task_rules_out(make_shop):
+    shop = make_shop(tasks={"*": AT_ONCE})
+
+    def charge():
+        shop.ran.append("charged")
+        raise ValueError
+
+    shop.task(charge, dont_autoretry_for=(ValueError,)).delay()
+    assert shop.work() == ["charged"]
 
 
 def test_the_retry_of_a_maps_item_gets_the_item_that_was_sent(make_shop):
@@ -141,3 +158,30 @@ def test_a_retry_that_expires_at_a_time_of_its_own_is_a_failure(make_shop):
     result = shop.task(ship, bind=True).apply_async(link_error=shop.b.si("refund"))
     assert shop.work() == ["refund"]
     assert (result.state, shop.take_dead_letters()) == ("FAILURE", {result.id: "failed"})
+
+
+@pytest.mark.parametrize(("deliveries", "ran"), [(0, []), (1, ["late"])], ids=["new", "crashed"])
+def test_a_call_that_has_crashed_does_not_expire(make_shop, deliveries, ran):
+    shop = make_shop()
+    shop.work()
+    shop.a.apply_async(("late",), expires=-1)
+    with closing(InlineWorker(shop.app)) as worker:
+        message = worker._fetch_message(shop.app.conf.task_default_queue)
+        message.delivery_info["deliveries"] = deliveries
+        worker._execute_message(message)
+    assert shop.ran == ran
+
+
+def test_the_failed_errback_of_a_killed_task_is_encrypted_like_that_task(make_shop):
+    shop = make_shop(Policy(encrypt=True), security=Security(keys=new_key()))
+
+    def report(request, error, traceback):
+        raise OSError(request.args)
+
+    errbacks = [shop.task(report).s()]
+    request = Context(
+        id="killed", task="a", args=["secret"], argsrepr=HIDDEN, errbacks=errbacks, delivery_info={}
+    )
+    shop.app.backend.mark_as_failure("killed", WorkerLostError(), request=request)
+    [message] = take_all(shop.app)
+    assert message.headers["argsrepr"] == HIDDEN
