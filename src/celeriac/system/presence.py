@@ -30,11 +30,11 @@ class Presence:
 
 def is_present(name: str) -> bool:
     """Return whether a process of this user has a `Presence` with this name. If that is unknown, it has none."""
+    descriptor = _open(name, 0)
+    if descriptor is None:
+        return False
     # The test takes the lock for an instant, which another test would mistake for a presence.
     with taking_turns("presence"):
-        descriptor = _open(name, 0)
-        if descriptor is None:
-            return False
         try:
             return not lock_file(descriptor)
         except OSError:
