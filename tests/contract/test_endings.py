@@ -14,8 +14,10 @@ from celery.worker import state as worker_state
 import celeriac
 from applications.shop import Shop
 from celeriac import CallError, Operator, Policy, Retry, Unique
+from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.errors import CoordinationUnavailable
+from celeriac.pending import TaskFilter
 from celeriac.records import LetterFilter
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.tasks.policy import apply_policies_to_all_tasks
@@ -100,10 +102,16 @@ def shop(request, tmp_path, monkeypatch):
         yield shop
 
 
+def wake(shop):
+    with PendingTasks.of(shop.app) as pending:
+        for task in pending.scan(TaskFilter(), states=["scheduled"]).tasks:
+            shop.app.control.make_due(task.id)
+
+
 def settle(shop):
     for _ in range(2):
         shop.drain()
-        shop.wake()
+        wake(shop)
         celeriac.tell("go", app=shop.app)
     shop.drain()
 
@@ -274,7 +282,7 @@ def test_a_call_that_a_newer_one_has_superseded_cleans_up(shop):
     shop.drain()
     job.delay("acme", "new")
     shop.drain()
-    shop.wake()
+    wake(shop)
     shop.deliver()
     worker_state.revoked.add(old.id)  # The consumer does this for the message that has returned.
     shop.drain()

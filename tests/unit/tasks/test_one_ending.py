@@ -66,14 +66,17 @@ def test_an_automatic_retry_gets_the_arguments_that_were_sent(make_shop, base, w
     assert shop.work() == [("bob", True)] * 3
 
 
-def test_a_policy_does_not_retry_an_error_that_the_task_rules_out(make_shop):
+@pytest.mark.parametrize("way", ["dont_autoretry_for", "max_retries"])
+def test_a_policy_does_not_retry_an_error_that_the_task_rules_out(make_shop, way):
     shop = make_shop(tasks={"*": AT_ONCE})
 
-    def charge():
+    def charge(self):
         shop.ran.append("charged")
+        if way == "max_retries":
+            self.retry(exc=OSError(), max_retries=0)
         raise ValueError
 
-    shop.task(charge, dont_autoretry_for=(ValueError,)).delay()
+    shop.task(charge, bind=True, dont_autoretry_for=(ValueError,)).delay()
     assert shop.work() == ["charged"]
 
 
