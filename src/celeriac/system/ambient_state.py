@@ -4,9 +4,11 @@ import decimal
 import inspect
 import locale
 import os
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from types import CodeType
 from typing import override
 
 from celeriac.system.pool_process import SLOT
@@ -18,7 +20,39 @@ type Restore = Callable[[], None]
 def _save_decimal_context() -> Restore:
     context = decimal.getcontext()
     decimal.setcontext(context.copy())
-    return lambda: decimal.setcontext(context)
+    modules = len(sys.modules)
+
+    def restore() -> None:
+        is_changed = len(sys.modules) > modules and _settings_of(decimal.getcontext()) != _settings_of(
+            context
+        )
+        if not (is_changed and _may_come_from_import(modules, "getcontext", "setcontext")):
+            decimal.setcontext(context)
+
+    return restore
+
+
+def _settings_of(context: decimal.Context) -> object:
+    return context.prec, context.rounding, context.Emin, context.Emax, dict(context.traps)
+
+
+def _may_come_from_import(earlier_modules: int, *setters: str) -> bool:
+    """Return whether a module that the run has imported calls one of these functions.
+
+    A module is imported only once, so the later tasks that use it need what it has set.
+    """
+    for name, module in list(sys.modules.items())[earlier_modules:]:
+        if name.partition(".")[0] in {*sys.stdlib_module_names, "celeriac"}:
+            continue
+        with suppress(Exception):  # A module can have any loader, or none.
+            if _uses_name(module.__spec__.loader.get_code(name), setters):  # type: ignore[union-attr]
+                return True
+    return False
+
+
+def _uses_name(code: CodeType, names: Collection[str]) -> bool:
+    inner = (each for each in code.co_consts if isinstance(each, CodeType))
+    return any(name in code.co_names for name in names) or any(_uses_name(each, names) for each in inner)
 
 
 #: Each saves a part of a thread's state, and returns the function that restores it. Frameworks add their own.
@@ -58,18 +92,22 @@ def _save_umask() -> Restore:
     if mask != _umask[0]:
         os.umask(mask)
         _umask[0] = mask
+    modules = len(sys.modules)
 
     def restore() -> None:
-        os.umask(mask)
+        changed = os.umask(mask)
+        if changed != mask and _may_come_from_import(modules, "umask"):
+            os.umask(changed)
 
     return restore
 
 
 def _save_locale() -> Restore:
     name = locale.setlocale(locale.LC_ALL)
+    modules = len(sys.modules)
 
     def restore() -> None:
-        if locale.setlocale(locale.LC_ALL) != name:
+        if locale.setlocale(locale.LC_ALL) != name and not _may_come_from_import(modules, "setlocale"):
             locale.setlocale(locale.LC_ALL, name)
 
     return restore

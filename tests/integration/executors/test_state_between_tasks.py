@@ -53,6 +53,23 @@ assert describe.delay().get(60) == before
 assert change.delay(False).get(60) == "set at import"
 assert describe.delay().get(60) == before
 """
+ROUNDING_TASKS = """\
+import celeriac
+
+@celeriac.task
+def describe():
+    import money
+    return money.describe()
+"""
+MONEY = """\
+import decimal, os
+decimal.getcontext().rounding = decimal.ROUND_HALF_UP
+os.umask(0o027)
+
+def describe():
+    return [decimal.getcontext().rounding, os.umask(0o027)]
+"""
+DESCRIBE_TWICE = "from shop_tasks import describe; print([describe.delay().get(60) for _ in range(2)])"
 SHARING_TASKS = """\
 import os, subprocess, time
 import celeriac
@@ -107,6 +124,16 @@ def test_a_tasks_changes_to_its_process_end_with_it(project, executor):
     done = shop.run(sys.executable, "-c", CHANGE_TWICE)
 
     assert done.returncode == 0, done.stderr
+
+
+def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
+    shop = project(plan=PLAN.format(slots=1, executor="processes"), tasks=ROUNDING_TASKS)
+    shop.write("money.py", MONEY)
+    shop.start_celeriac("worker", "web").wait_for_log("ready.")
+
+    assert shop.run(sys.executable, "-c", DESCRIBE_TWICE).stdout.strip() == str(
+        [["ROUND_HALF_UP", 0o027]] * 2
+    )
 
 
 @forking_executors

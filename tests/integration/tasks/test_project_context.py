@@ -82,6 +82,13 @@ def define(channel):
     def notify(user):
         return channel, app
 """
+CLIENTS = """
+class Client:
+    def __init__(self, region):
+        self.region = region
+
+define(Client("eu")), define(Client("us"))
+"""
 UNNAMED = """
 def audited(function):
     def wrapper():
@@ -99,7 +106,9 @@ def refund(): ...
 
 
 @pytest.mark.parametrize(
-    "tasks", [UNNAMED, FACTORY + 'define("mail"), define("sms")'], ids=["decorator", "factory"]
+    "tasks",
+    [UNNAMED, FACTORY + 'define("mail"), define("sms")', FACTORY + CLIENTS],
+    ids=["decorator", "factory", "objects"],
 )
 def test_two_functions_with_one_name_are_refused(project, tasks):
     assert refusal_by_check_and_worker(project(tasks=CREATE_APP + tasks)) == "PLAN-945"

@@ -32,7 +32,9 @@ def _describe(value: object, enclosing: tuple[int, ...] = ()) -> object:
     if not isinstance(value, FunctionType):
         if isinstance(wrapped := getattr(value, "__wrapped__", None), FunctionType):
             return _describe(wrapped, enclosing)
-        return _ADDRESS.sub("", repr(value))
+        attributes = getattr(value, "__dict__", {}) if type(value).__repr__ is object.__repr__ else {}
+        texts = {name: each for name, each in attributes.items() if isinstance(each, str | int)}
+        return _ADDRESS.sub("", repr(value)), texts
     if id(value) in enclosing:
         return value.__code__
     captured = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
