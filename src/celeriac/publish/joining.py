@@ -1,7 +1,7 @@
 """Makes a send inside an open Django transaction a part of that transaction, as if it were in an `outbox()` block."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -15,6 +15,7 @@ from celeriac.lazy_names import loaded_names
 from celeriac.publish.continuations import is_continuation
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, OutboxMessageStore, is_in_outbox_block
 from celeriac.runtime import find_runtime
+from celeriac.system.threads import run_in_thread
 lazy from celeriac.publish.outbox.django_transactions import OPEN_TRANSACTIONS
 
 __dir__ = loaded_names(globals())
@@ -90,6 +91,27 @@ def using_block(block: OutboxMessageStore | None) -> Iterator[None]:
         yield
     finally:
         CURRENT_OUTBOX_BLOCK.reset(token)
+
+
+async def run_in_callers_thread[T](send: Callable[[], T]) -> T:
+    """Send from the thread that is waiting in `async_to_sync`, which has the caller's transactions, or from any."""
+    asgiref = sys.modules.get("asgiref.sync") if "django.db" in sys.modules else None
+    if asgiref is None or getattr(asgiref.AsyncToSync.executors, "current", None) is None:
+        return await run_in_thread(send)
+    has_started = False
+
+    def start() -> T:
+        nonlocal has_started
+        has_started = True
+        return send()
+
+    try:
+        sent: T = await asgiref.sync_to_async(start)()
+    except RuntimeError:
+        if has_started:
+            raise
+        return await run_in_thread(send)  # This coroutine has outlived the thread's wait.
+    return sent
 
 
 class CommittedResult:

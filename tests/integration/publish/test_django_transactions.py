@@ -101,6 +101,40 @@ with transaction.atomic():
     transaction.on_commit(lambda: os._exit(0))
     app.send_task("shop.note", ["survived"])
 """
+BESIDE_THE_RELAY = """
+import sqlite3, time
+from django.db import transaction
+from shop.models import Order
+from shop.tasks import pay
+
+for number in range(20):
+    with transaction.atomic():
+        Order.objects.count()
+        time.sleep(0.01)
+        Order.objects.create(name="ann")
+        pay.delay("ann")
+
+writer = sqlite3.connect("site.db", isolation_level=None)
+with transaction.atomic():
+    answer = [Order.objects.count()]
+    writer.execute("BEGIN IMMEDIATE")
+    result = pay.delay("ann")
+    pay.delay_on_commit("ann")
+    writer.execute("ROLLBACK")
+answer.append(result.get(timeout=100))
+"""
+FROM_A_COROUTINE = """
+import celeriac
+from asgiref.sync import async_to_sync
+from django.db import connection, transaction
+
+@celeriac.task
+def welcome(): ...
+
+with transaction.atomic(), connection.cursor() as cursor:
+    async_to_sync(welcome.adelay)()
+    answer = cursor.execute("SELECT task FROM celeriac_outbox WHERE task IS NOT NULL").fetchall()
+"""
 OWN_APP = """
 from celery import Celery
 
@@ -148,6 +182,18 @@ def test_a_call_outlives_a_sender_that_dies_at_the_commit(project):
     start_worker(site).wait_for_log("succeeded")
 
     assert (site.folder / "ran.txt").read_text() == "survived\n"
+
+
+def test_sending_does_not_make_a_sqlite_transaction_fail_after_it_has_read(project):
+    site = open_site(project, is_migrated=True)
+    site.project.write("shop/tasks.py", TASKS.replace(".update(is_paid=True)", ".count()") + MORE_TASKS)
+    start_worker(site)
+
+    assert site.ask(BESIDE_THE_RELAY, within=250) == [20, 20]
+
+
+def test_a_coroutine_sends_in_the_transaction_of_the_thread_that_awaits_it(project):
+    assert len(open_site(project, is_migrated=True).ask(FROM_A_COROUTINE)) == 1
 
 
 @pytest.mark.parametrize(("sending", "joins"), [("", False), ("[sending]\non_commit = true\n", True)])

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from celery import Celery
+from django.db import OperationalError
 
 from celeriac.internals.django import aliases_in_transaction, call_after_commits, mark_as_uncommitted
 from celeriac.message import TaskMessage
@@ -33,7 +34,12 @@ class _OpenTransactions:
             return False
         outbox_alias = find_django_outbox(app, aliases)
         if aliases == [outbox_alias]:
-            return _store(app, aliases[0], messages)
+            try:
+                return _store(app, aliases[0], messages)
+            except OperationalError as error:
+                # SQLite does not let a transaction that has only read wait for another writer.
+                if not str(getattr(error.__cause__, "sqlite_errorname", "")).startswith("SQLITE_BUSY"):
+                    raise
         call_after_commits(aliases, partial(_send_committed, app, outbox_alias, list(messages)))
         mark_as_uncommitted({message.id for message in messages if message.is_task})
         return True
