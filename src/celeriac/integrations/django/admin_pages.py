@@ -15,6 +15,7 @@ from django.template.response import TemplateResponse
 from django.urls import NoReverseMatch, reverse
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
+from django.utils.safestring import mark_safe
 from django.utils.timezone import localtime
 
 from celeriac.errors import CeleriacError
@@ -262,6 +263,10 @@ class ReadOnlyRecordsAdmin(admin.ModelAdmin):
 
     class Media:
         css = {"all": ("celeriac/admin.css",)}  # noqa: RUF012 - Django's convention
+
+    def action_checkbox(self, obj: Any) -> str:
+        """Return a checkbox that a browser does not restore after Back, when the rows may have moved."""
+        return mark_safe(super().action_checkbox(obj).replace("<input ", '<input autocomplete="off" ', 1))  # noqa: S308
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Return False, because only the recorder adds records."""
