@@ -32,6 +32,10 @@ _ACTION_RESULT_SCHEMA = {
     "properties": {
         "said": {"type": "string"},
         "ok": {"type": "boolean", "description": "False if the action has done less than was asked for."},
+        "repeated": {
+            "type": "boolean",
+            "description": "True if this is the reply to an earlier, equal request.",
+        },
         "at": {"type": "string", "description": "The page that shows the outcome."},
         "data": {},
     },

@@ -43,7 +43,7 @@ def said(response):
 def counting(calls):
     def run(_, request):
         calls.append(request)
-        return ActionResult(f"Action {len(calls)}.", "/")
+        return ActionResult(f"Action {len(calls)}.", "/", {"task_id": f"task-{len(calls)}"})
 
     return run
 
@@ -97,7 +97,8 @@ def test_only_an_action_that_has_just_succeeded_is_green(console):
 def test_api_request_with_an_id_acts_once(consoles):
     calls = []
     replies = [client.post("/send", json={"_once": "a"}).json() for client in consoles(counting(calls))]
-    assert ([reply["ok"] for reply in replies], len(calls)) == ([True, False], 1)
+    assert [(reply["ok"], reply["repeated"]) for reply in replies] == [(True, False), (True, True)]
+    assert ([reply["data"] for reply in replies], len(calls)) == ([{"task_id": "task-1"}] * 2, 1)
 
 
 def test_second_click_waits_for_the_running_action(consoles):

@@ -5,6 +5,7 @@ submission with all of those is claimed in the coordination store, and the other
 """
 
 import hashlib
+import json
 import threading
 import time
 from collections.abc import Callable
@@ -44,14 +45,21 @@ class Receipt(NamedTuple):
     Attributes:
         message: A sentence for the user.
         redirect: The page to show next.
-        is_success: Whether everything that was asked for has just been done.
-        data: Details, which only the first submission gets.
+        is_success: Whether everything that was asked for was done.
+        data: Details for an API client, such as a new task's id. They must be JSON values.
+        is_repeated: Whether an earlier submission did it. The state may have changed since.
     """
 
     message: str
     redirect: str = ""
     is_success: bool = True
     data: object = None
+    is_repeated: bool = False
+
+    @property
+    def is_new_success(self) -> bool:
+        """Whether the state is now as the message says."""
+        return self.is_success and not self.is_repeated
 
 
 class _Submission(msgspec.Struct, frozen=True):
@@ -59,6 +67,8 @@ class _Submission(msgspec.Struct, frozen=True):
 
     message: str | None = None
     redirect: str = ""
+    is_success: bool = True
+    data_json: str = "null"
     #: Whether its action was refused without an effect, so that it may be tried again.
     is_refused: bool = False
 
@@ -103,7 +113,8 @@ class FormSubmissions:
         version, earlier = self._claim(key)
         while earlier is not None:
             if earlier.message is not None:
-                return _as_repeated(Receipt(earlier.message, earlier.redirect))
+                data = json.loads(earlier.data_json)
+                return _as_repeated(Receipt(earlier.message, earlier.redirect, earlier.is_success, data))
             if time.monotonic() > deadline:
                 raise ConsoleUnavailable(
                     "CONSOLE-073",
@@ -118,8 +129,9 @@ class FormSubmissions:
             if _is_refusal(error):
                 self._record(key, version, _Submission(is_refused=True))
             raise
+        message = result.message.encode(errors="replace").decode()
         self._record(
-            key, version, _Submission(result.message.encode(errors="replace").decode(), result.redirect)
+            key, version, _Submission(message, result.redirect, result.is_success, json.dumps(result.data))
         )
         return result
 
@@ -161,6 +173,5 @@ def _is_refusal(error: BaseException) -> bool:
 
 
 def _as_repeated(result: Receipt) -> Receipt:
-    """Return the receipt of a repetition. It is no success, because the state may have changed since."""
     message = result.message.removesuffix(_REPEATED).rstrip()
-    return Receipt(f"{message} {_REPEATED}".lstrip(), result.redirect, is_success=False)
+    return result._replace(message=f"{message} {_REPEATED}".lstrip(), is_repeated=True)
