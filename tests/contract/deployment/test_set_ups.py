@@ -474,6 +474,39 @@ def staging_inherits_state(world):
 
 
 @set_up
+def staging_starts_while_production_has_no_worker(world):
+    state = world.postgres()
+    world.start("worker", state=state)
+    world.let_claims_expire(state)
+    staging = {"state": state, "broker": world.redis(2), "host": "staging"}
+    with refused("APP-861"):
+        world.start("worker", environment="staging", **staging)
+    sender = world.start(state=state, tasks=LIMITED)
+    for _ in range(2):
+        sender.send_task("mail")
+    with refused("APP-861"):
+        world.start("worker", **staging)
+    forget_former_stores(world.start(**staging).celeriac.plan)
+    world.start("worker", **staging)
+
+
+@set_up
+def worker_restarts_beside_an_empty_broker_without_waiting(world):
+    state = world.postgres()
+    world.deploy(state=state)
+    run(world.redis(1), "FLUSHDB")
+    world.patch.setattr(coordination_claim, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
+    world.deploy(state=state)
+
+
+@set_up
+def project_renamed_after_its_worker_was_killed(world):
+    world.consume(world.start("worker"))
+    world.patch.setattr("celeriac.app.deployment.queue_owners.process_may_be_alive", lambda *_: False)
+    world.start("worker", name="store")
+
+
+@set_up
 def staging_differs_only_by_a_prefix(world):
     world.keep_running(world.start("worker"))
     with refused(r"(?s)APP-861.*\?global_keyprefix=staging:"):

@@ -62,7 +62,8 @@ def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
             message = f"{other.message} A process that needs it would be refused on this disk."
             yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
     consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
-    for rival in (QueueOwners(plan, consumed).find_rival(), CoordinationClaim(plan).find_rival()):
+    claim = CoordinationClaim(plan)
+    for rival in (QueueOwners(plan, consumed).find_rival(), claim.find_rival() or claim.find_absent_owner()):
         if rival is not None:
             yield _as_problem(rival)
 

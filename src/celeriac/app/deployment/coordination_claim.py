@@ -2,10 +2,12 @@
 
 The store holds blocked tasks, and any of its workers releases them to its own broker. So all workers that use it must
 have one broker. A broker has an id in its notes, and running workers claim the store for that id. The claim ends with
-them, so a restored backup or a replaced broker needs no command.
+them, so a restored backup or a replaced broker needs no command. The store also remembers its last owner, which
+protects a deployment that has no worker for a while.
 """
 
 import secrets
+import socket
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -16,13 +18,17 @@ import msgspec
 
 from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes, note_name
 from celeriac.app.deployment.releases import sqlite_file
+from celeriac.app.deployment.store_identity import refuses_connections
 from celeriac.app.deployment.store_locations import recorded_url
 from celeriac.app.deployment.store_record import without_user
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.coordination import ABSENT, Coordination, open_coordination, tables_exist
-from celeriac.coordination.documents import delete_document
+from celeriac.coordination.documents import delete_document, overwrite_document
 from celeriac.errors import CeleriacError, CoordinationError, OtherStore, RecordsError
+from celeriac.events import emit
+from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import SET_BY_APP
 from celeriac.plan.brokers import (
@@ -34,9 +40,14 @@ from celeriac.plan.brokers import (
     split_failover_urls,
 )
 from celeriac.plan.effective import effective_celery_settings
+from celeriac.plan.model import uses_message_security
+from celeriac.plan.needs import is_loopback, parse_hosts_and_ports
 from celeriac.redaction import redacted_url
 from celeriac.system.deadlines import deadline
 from celeriac.system.presence import Presence, is_present, taking_turns
+lazy from celeriac.app.deployment.store_contents import count_blocked_tasks
+
+__dir__ = loaded_names(globals())
 
 #: Each worker looks at the claim this often, and renews it unless another has done so in the meantime.
 RENEW_EVERY_S = 20.0
@@ -53,6 +64,22 @@ class _Claim(msgspec.Struct, frozen=True):
     address: str
 
 
+class _Owner(msgspec.Struct, frozen=True):
+    """The deployment whose worker has claimed the store last.
+
+    Attributes:
+        broker: Its broker's id.
+        broker_url: That broker's URL, without a password.
+        broker_place, store_place: See `_place_of`. A copy of the store is in another place.
+    """
+
+    broker: str
+    broker_url: str
+    broker_place: str
+    store_place: str
+    environment: str | None
+
+
 class CoordinationClaim:
     """One process's view of the claim on its plan's coordination store. What it cannot read refuses nothing.
 
@@ -66,6 +93,7 @@ class CoordinationClaim:
         self._broker = BrokerNotes(plan, timeout_s)
         self._note = note_name(plan, "id")
         self._key = f"{plan.name[:100]}:broker"
+        self._owner_key = f"{plan.name[:100]}:owner"
         self._file = sqlite_file(plan.coordination, plan.folder)
         self._presences: list[Presence] = []
         self._seen_version = ABSENT
@@ -85,18 +113,25 @@ class CoordinationClaim:
                 return None
             is_own = is_present(self._name_for_file(self._file, noted or self._address))
             return None if is_own else _shared_store_error(self._plan)
-        claim = self._read_claim()
+        claim = _decode(self._read_document(self._key))
         if claim is None or (noted := self._read_id()) is None:
             return None
         # A broker that has restarted empty lacks its id until a worker restores it.
         is_own = claim.broker == noted if noted else claim.address == self._address
         return None if is_own else _shared_store_error(self._plan)
 
+    def find_absent_owner(self) -> OtherStore | None:
+        """Return an error if the store is that of another deployment, whether or not its workers are running."""
+        owner = self._read_owner()
+        if owner is None or (noted := self._read_id()) is None:
+            return None
+        return self._judge_owner(owner, noted)
+
     def acquire(self) -> None:
         """Claim the store for a starting worker. This waits until another broker's claim is renewed or expires.
 
         Raises:
-            OtherStore: If workers of another broker are running.
+            OtherStore: If workers of another broker are running, or the store is another deployment's.
         """
         if not _has_one_broker(self._plan):
             return
@@ -133,8 +168,17 @@ class CoordinationClaim:
     def share_with(self, target: Plan) -> None:
         """Let workers of a new broker start beside this deployment's, if they use the same store."""
         successor = CoordinationClaim(target, self._timeout_s)
-        if successor.find_rival() is not None and self.find_rival() is None and (noted := self._read_id()):
+        owner = successor._read_owner()
+        has_rival = successor.find_rival() is not None and self.find_rival() is None
+        noted = self._read_id() if owner or has_rival else None
+        if noted and (has_rival or (owner is not None and owner.broker == noted)):
             BrokerNotes(target, self._timeout_s).write({self._note: noted})
+
+    def forget_owner(self) -> None:
+        """Let the next worker of any broker have the store, once no workers are running. Its errors propagate."""
+        if self._read_owner() is not None:
+            with closing(open_coordination(self._plan.coordination, self._plan.folder)) as store:
+                delete_document(store, self._owner_key)
 
     def forget_broker(self) -> None:
         """Delete the id of a broker that has been closed, so that its next deployment is a new one."""
@@ -157,6 +201,9 @@ class CoordinationClaim:
 
     def _acquire_server(self, store: Coordination) -> None:
         first_version = None
+        with deadline(self._timeout_s):
+            found = store.load_document(self._owner_key)
+        owner = _decode_owner(found.value if found else b"")
         while True:
             with deadline(self._timeout_s):
                 value, version = store.load_document(self._key) or (b"", ABSENT)
@@ -164,11 +211,15 @@ class CoordinationClaim:
             noted = self._read_id()
             if noted is None:
                 return
-            own = noted or self._create_id()
+            if owner is not None and first_version is None and (error := self._judge_owner(owner, noted)):
+                raise error
+            own = noted or self._recover_id(owner) or self._create_id()
             claim = _decode(value)
             if claim is not None and claim.broker != own:
                 if first_version not in (None, version):
                     raise _shared_store_error(self._plan)
+                if first_version is None:
+                    emit("app", "app.awaiting_claim", seconds=int(_TTL.total_seconds()))
                 first_version = version
                 time.sleep(_POLL_S)
                 continue
@@ -185,15 +236,53 @@ class CoordinationClaim:
                     delete_document(store, self._key)
                 return
         self.notes = {self._note: own}
+        plan = self._plan
+        latest = _Owner(
+            own, recorded_url(plan.broker), self._broker_place, self._store_place, plan.environment
+        )
+        if latest != owner:
+            with deadline(self._timeout_s):
+                overwrite_document(store, self._owner_key, msgspec.json.encode(latest))
 
-    def _read_claim(self) -> _Claim | None:
+    def _judge_owner(self, owner: _Owner, noted: str) -> OtherStore | None:
+        plan = self._plan
+        is_same_store = bool(owner.store_place) and owner.store_place == self._store_place
+        is_same_address = without_user(owner.broker_url) == without_user(recorded_url(plan.broker))
+        # Brokers that differ only by a prefix have one address, but different places.
+        is_same_broker = owner.broker == noted or (
+            is_same_address and owner.broker_place == self._broker_place
+        )
+        if is_same_broker or not is_same_store:
+            return None
+        if owner.environment != plan.environment:
+            return _shared_store_error(plan, is_running=False)
+        # The URL is not signed, and must not choose what such a process contacts.
+        if uses_message_security(plan) or refuses_connections(owner.broker_url, self._timeout_s):
+            return None
+        with suppress(CeleriacError), closing(FlowContext(plan)) as flow:
+            if count_blocked_tasks(flow, None):
+                return _shared_store_error(plan, is_running=False)
+        return None
+
+    def _recover_id(self, owner: _Owner | None) -> str:
+        """Return the id of a broker that has restarted empty, or "" if this may be another broker."""
+        if owner is not None and owner.broker_place and owner.broker_place == self._broker_place:
+            return owner.broker
+        return ""
+
+    def _read_owner(self) -> _Owner | None:
+        if self._file is not None or not _has_one_broker(self._plan):
+            return None
+        return _decode_owner(self._read_document(self._owner_key))
+
+    def _read_document(self, key: str) -> bytes:
         plan = self._plan
         with suppress(CeleriacError), deadline(self._timeout_s):
             if tables_exist(plan.coordination, plan.folder):
                 with closing(open_coordination(plan.coordination, plan.folder)) as store:
-                    found = store.load_document(self._key)
-                return _decode(found.value if found else b"")
-        return None
+                    found = store.load_document(key)
+                return found.value if found else b""
+        return b""
 
     def _write_claim(self, store: Coordination, version: int, broker: str) -> bool:
         value = msgspec.json.encode(_Claim(broker, self._address))
@@ -211,6 +300,14 @@ class CoordinationClaim:
 
     def _name_for_file(self, file: Path, broker: str = "") -> str:
         return short_sha256_digest(f"{file} {self._plan.name} {broker}")[:16]
+
+    @property
+    def _broker_place(self) -> str:
+        return _place_of(self._plan.broker, broker_prefix_of(self._plan))
+
+    @property
+    def _store_place(self) -> str:
+        return _place_of(self._plan.coordination)
 
     @property
     def _address(self) -> str:
@@ -242,6 +339,26 @@ def _has_one_broker(plan: Plan) -> bool:
     return keeps_notes and not (plan.brokers or has_failover or has_broker_per_app)
 
 
+def _place_of(url: str, prefix: str = "") -> str:
+    """Return a digest of a server's URL, or "" if that reaches other servers elsewhere, as redis://redis does."""
+    try:
+        hosts = [host for host, _ in parse_hosts_and_ports(url)]
+    except ValueError:
+        return ""
+    if all(map(is_loopback, hosts)):
+        prefix += socket.gethostname()
+    elif not all("." in host for host in hosts):
+        return ""
+    return short_sha256_digest(without_user(recorded_url(url)) + prefix)[:12]
+
+
+def _decode_owner(value: bytes) -> _Owner | None:
+    try:
+        return msgspec.json.decode(value, type=_Owner)
+    except msgspec.DecodeError:
+        return None
+
+
 def _decode(value: bytes) -> _Claim | None:
     try:
         return msgspec.json.decode(value, type=_Claim)
@@ -249,16 +366,18 @@ def _decode(value: bytes) -> _Claim | None:
         return None
 
 
-def _shared_store_error(plan: Plan) -> OtherStore:
+def _shared_store_error(plan: Plan, *, is_running: bool = True) -> OtherStore:
+    use = "are using it" if is_running else "have used it last"
     separate = 'coordination = "redis://…", or "postgresql://…?schema=staging"'
     if scheme_of(plan.coordination) in REDIS_SCHEMES and (prefix := broker_prefix_of(plan)):
         url = redacted_url(plan.coordination)
         separate = f'coordination = "{url}{"&" if "?" in url else "?"}global_keyprefix={prefix}"'
     return OtherStore(
         "APP-861",
-        f'this is not the coordination store of this deployment. Workers of "{plan.name}" on another broker are '
-        "using it, and each deployment would obey the other's pauses and run its blocked tasks.",
+        f'this is not the coordination store of this deployment. Workers of "{plan.name}" on another broker {use}, '
+        "and each deployment would obey the other's pauses and run its blocked tasks.",
         at=f"[celeriac].coordination, {redacted_url(plan.coordination)}",
         fix=f"for a separate deployment, set {separate}, and give it its own `state` too. If this broker replaces "
-        "the other one, first run `celeriac move --to URL` with the old plan, or stop the old workers",
+        "the other one, first run `celeriac move --to URL` with the old plan, or stop the old workers and "
+        "run `celeriac move --forget` with this one",
     )

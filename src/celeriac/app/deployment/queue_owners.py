@@ -14,6 +14,7 @@ from celeriac.flow.identity import short_sha256_digest
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.redaction import redacted_url
+from celeriac.system.alive import process_may_be_alive
 from celeriac.system.deadlines import deadline
 from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
@@ -68,7 +69,8 @@ class QueueOwners:
             "so each deployment would take the other's tasks.",
             at=redacted_url(self._plan.broker),
             fix="give this deployment its own broker, such as another Redis database, or queues with other names. "
-            "If it replaces the other one, as after a rename, run `celeriac move --forget` with this plan",
+            "If it replaces the other one, as after a rename, run `celeriac move --forget` with this plan. "
+            "A worker that was killed on another host counts until its lease ends",
         )
 
     def take_over(self) -> None:
@@ -97,6 +99,10 @@ class QueueOwners:
         ):
             if not admin.is_searchable:
                 return [state.name for state in admin.queues(queues) if state.consumers]
-            live = [consumer for consumer in admin.consumers() if not consumer.is_expired]
+            live = [
+                consumer
+                for consumer in admin.consumers()
+                if not consumer.is_expired and process_may_be_alive(consumer.host, consumer.pid)
+            ]
             return [queue for queue in queues if any(queue in consumer.queues for consumer in live)]
         return []
