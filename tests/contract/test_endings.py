@@ -16,10 +16,13 @@ from applications.shop import Shop
 from celeriac import CallError, Operator, Policy, Retry, Unique
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
+from celeriac.control.actions.rescheduling import reschedule
 from celeriac.errors import CoordinationUnavailable
 from celeriac.pending import TaskFilter
 from celeriac.records import LetterFilter
 from celeriac.steps.journals.documents import JournalStore
+from celeriac.steps.runs import stopping
+from celeriac.tasks import deferring
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from faults.failing import failing
 
@@ -434,7 +437,7 @@ def test_a_parent_that_goes_on_ends_a_child_that_has_not_started(shop, instead):
             celeriac.for_each("customers", [1], notify)
         else:
             notify()
-        if instead != "return":
+        if instead in ("same name", "next item"):
             celeriac.receive("never")
 
     reward.delay()
@@ -464,8 +467,8 @@ def test_a_child_that_has_started_continues_without_its_parent(shop, rest):
     assert len(shop.ran) == (3 if rest == "retry" else 2)
 
 
-@pytest.mark.parametrize("is_dropped", [False, True])
-def test_a_parent_that_waits_again_gets_the_result_of_a_child_that_it_had_left(shop, is_dropped):
+@pytest.mark.parametrize("arrives_between", [False, True])
+def test_a_parent_that_waits_again_gets_the_result_of_its_child(shop, arrives_between):
     @shop.task
     def send_sms(provider):
         return shop.note(provider)
@@ -479,8 +482,9 @@ def test_a_parent_that_waits_again_gets_the_result_of_a_child_that_it_had_left(s
 
     result = reward.delay()
     shop.drain()
-    if is_dropped:
+    if arrives_between:
         settle(shop)
+        assert shop.ran == ["primary"]
     celeriac.tell("reminded", app=shop.app)
     settle(shop)
     assert (result.result, shop.ran) == ("primary", ["primary"])
@@ -507,3 +511,127 @@ def test_a_cancellation_runs_the_coroutines_that_finally_starts_but_no_earlier_o
     result = job.delay()
     shop.drain()
     assert (shop.ran, result.state) == (["released"], "REVOKED")
+
+
+@pytest.mark.parametrize("outer", ["step", "loop"])
+@pytest.mark.parametrize("kind", CLEANUPS)
+def test_a_suspended_task_returns_to_a_cleanup_inside_a_step_or_a_loop(shop, outer, kind):
+    def work():
+        celeriac.step("reserve", shop.note, "reserved")
+        celeriac.sleep("rest", "1h")
+
+    def body(_=None):
+        if kind == "on_cancel":
+            with celeriac.on_cancel("release", shop.note, "released"):
+                return work()
+        try:
+            return work()
+        finally:
+            celeriac.step("release", shop.note, "released")
+
+    @shop.task
+    def job():
+        celeriac.step("outer", body) if outer == "step" else celeriac.for_each("outer", [0, 1], body)
+
+    result = job.delay()
+    shop.drain()
+    cancel(shop, result.id)
+    shop.drain()
+    assert (shop.ran, result.state) == (["reserved", "released"], "REVOKED")
+
+
+@pytest.mark.parametrize("is_in_step", [True, False])
+def test_a_cancelled_task_that_returns_through_finally_does_not_continue_its_chain(shop, is_in_step):
+    @shop.task
+    def job():
+        try:
+            celeriac.step("work", lambda: is_in_step and bool(cancel(shop, result.id)))
+            if not is_in_step:
+                cancel(shop, result.id)
+        finally:
+            shop.note("closed")
+
+    @shop.task
+    def ship():
+        shop.note("shipped")
+
+    result = (job.si() | ship.si()).delay().parent
+    shop.drain()
+    assert (shop.ran, result.state) == (["closed"], "REVOKED")
+
+
+@pytest.mark.parametrize("kind", CLEANUPS)
+@pytest.mark.parametrize("second", ["plain", "waits", "fails", "is stuck"])
+def test_every_coroutine_of_a_cancelled_task_cleans_up(shop, monkeypatch, kind, second):
+    monkeypatch.setattr(stopping, "_COROUTINE_GRACE_S", 1.0)
+    runs, is_reserved = [], []
+
+    async def release(number):
+        if number and second == "waits":
+            await celeriac.areceive("go")
+        if number and second == "fails":
+            raise OSError
+        shop.note(number)
+
+    async def work(number):
+        await celeriac.astep(f"reserve {number}", int)
+        if number and second == "is stuck" and len(runs) > 1:
+            await asyncio.sleep(3600)
+        while not (number or len(runs) > 1 or is_reserved):
+            await asyncio.sleep(0.01)
+        is_reserved.append(number)
+        await celeriac.asleep(f"rest {number}", "1h")
+
+    async def branch(number):
+        await asyncio.sleep(0.01 * number)
+        if kind == "on_cancel":
+            async with celeriac.on_cancel(f"release {number}", release, number):
+                return await work(number)
+        try:
+            return await work(number)
+        finally:
+            await celeriac.astep(f"release {number}", release, number)
+
+    @shop.task
+    async def job():
+        runs.append(None)
+        await asyncio.gather(branch(0), branch(1))
+
+    result = job.delay()
+    shop.drain()
+    cancel(shop, result.id)
+    shop.drain()
+    if second == "waits":
+        assert shop.ran == [0]
+        settle(shop)
+    assert sorted(shop.ran) == ([0] if second == "fails" else [0, 1])
+    assert len(waiting_letters(shop)) == (second == "fails")
+    assert result.state == ("FAILURE" if second == "fails" else "REVOKED")
+
+
+@pytest.mark.parametrize("action", ["reschedule", "cancel", "cancel before it is sent"])
+def test_a_task_with_finally_sleeps_at_the_broker(shop, monkeypatch, action):
+    @shop.task
+    def job():
+        try:
+            celeriac.sleep("rest", "1h")
+            celeriac.step("ship", shop.note, "shipped")
+        finally:
+            celeriac.step("release", shop.note, "released")
+
+    def cancel_first(*args, forward=deferring.forward):
+        monkeypatch.setattr(deferring, "forward", forward)
+        cancel(shop, result.id)
+        forward(*args)
+
+    if action == "cancel before it is sent":
+        monkeypatch.setattr(deferring, "forward", cancel_first)
+    result = job.delay()
+    shop.drain()
+    if action == "reschedule":
+        reschedule(shop.plan, shop.app, result.id, due_at=time.time() - 1)
+    elif action == "cancel":
+        cancel(shop, result.id)
+    shop.drain()
+    expected = (["shipped", "released"], "SUCCESS") if action == "reschedule" else (["released"], "REVOKED")
+    assert (shop.ran, result.state) == expected

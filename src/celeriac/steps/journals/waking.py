@@ -59,7 +59,7 @@ def park_retry_if_needed(flow: FlowControl, message: TaskMessage, options: Optio
 
 
 def check_after_retry(flow: FlowControl, task_id: str, retry: TaskMessage) -> None:
-    """Wake a retry that has just been sent, if a cancellation came too early to find it."""
+    """Wake a retry or a sleeping task that has just been sent, if a cancellation came too early to find it."""
     sent = retry.copy()
     sent.headers["id"] = task_id
 

@@ -36,6 +36,8 @@ class Wait(msgspec.Struct, eq=False):
     children: wire.Children | None = None
     #: Whether it has begun in this run, so that the message cannot be the one that ends it.
     is_new: bool = False
+    #: Whether it belongs to a cleanup, so that a cancellation must not end it.
+    is_in_cleanup: bool = False
 
 
 class Waits:
@@ -56,6 +58,7 @@ class Waits:
     @contextmanager
     def waiting(self, wait: Wait) -> Iterator[None]:
         """Let a suspension during the block end when `wait` does."""
+        wait.is_in_cleanup = any(scope.is_compensation for scope in self._session.scopes())
         self._waits.add(wait)
         try:
             yield
@@ -99,7 +102,7 @@ class Waits:
             cause = "call" if awaited[0].children else "receive"
             suspension = new_suspension(cause, f'it waits in "{awaited[0].name}"')
             self._parked_at = msgspec.structs.replace(awaited[0], until=self._session.now() + left_s)
-        elif self._session.journal.head.compensates and not broker.is_in_process:
+        elif self._must_park(first):
             # A cancellation must wake it, and not every broker can deliver a delayed message early.
             suspension = new_suspension("sleep", f'it sleeps in "{first.name}"')
             self._parked_at = Wait(first.name, first.until, f"sleep={self._session.key(first.name)}")
@@ -110,6 +113,13 @@ class Waits:
             return suspension
         suspension.parked_for = timedelta(seconds=max(left_s, 0.001))
         return suspension
+
+    def _must_park(self, sleep: Wait) -> bool:
+        session = self._session
+        # Most `finally` blocks have no step, and must not keep an operator from rescheduling the task.
+        if session.has_only_finally and session.broker.withdraws and not sleep.is_in_cleanup:
+            return False
+        return session.journal.head.compensates and not session.broker.is_in_process
 
     def direct_next_message(self, suspension: Suspension) -> None:
         """Make the task's next message wait for its event, or not at all if it has been cancelled."""
