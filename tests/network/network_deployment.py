@@ -68,11 +68,11 @@ every = "1s"
 
 [console]
 address = "127.0.0.1:{console_port}"
-auth = "tests:console-password"
 
 [sending.outbox]
 database = "sqlite:///{shared}/shop.db"
 """
+CONSOLE_TOKEN = "token-of-the-network-tests"
 #: Preloaded into a host's processes, to shift their wall clock and nothing else.
 WRONG_CLOCK = """
 #define _GNU_SOURCE
@@ -195,7 +195,7 @@ class Deployment:
 
     def _is_console_showing_queues(self) -> bool:
         address = f"http://127.0.0.1:{self.console_port}/queues"
-        headers = {"Accept": "application/json", "Authorization": "Bearer console-password"}
+        headers = {"Accept": "application/json", "Authorization": f"Bearer {CONSOLE_TOKEN}"}
         request = urllib.request.Request(address, headers=headers)
         try:
             with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
@@ -244,6 +244,7 @@ def running_deployment(
         for name in names:
             links = {server: stack.enter_context(NetworkLink(url)) for server, url in servers.items()}
             environ = {"NETWORK_TEST_FOLDER": str(folder), "NETWORK_TEST_HOST": name, "C_FORCE_ROOT": "1"}
+            environ["CELERIAC_CONSOLE_TOKEN"] = CONSOLE_TOKEN
             if name in skews_s:
                 environ |= {"LD_PRELOAD": str(clock), "NETWORK_TEST_SKEW": str(skews_s[name])}
             plan = PLAN.format(
