@@ -22,7 +22,8 @@ def test_batches_grow_only_on_a_quick_connection(monkeypatch, seconds_per_copy, 
     sizes = []
     monkeypatch.setattr(receiver, "time", SimpleNamespace(monotonic=lambda: sum(sizes) * seconds_per_copy))
     monkeypatch.setattr(receiver, "copy_ahead_of_equals", lambda message: message)
-    rabbitmq = receiver.RabbitMQReceiver(Mock(), lambda copies: sizes.append(len(copies)), None)
+    app = Mock(conf=Mock(broker_transport_options={}))
+    rabbitmq = receiver.RabbitMQReceiver(app, lambda copies: sizes.append(len(copies)), None)
     messages = [Delivery() for _ in range(100)]
     assert rabbitmq.requeue_read_ahead(messages) == messages[sum(expected) :]
     assert sizes == expected

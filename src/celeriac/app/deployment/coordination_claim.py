@@ -318,7 +318,7 @@ class CoordinationClaim:
 
 def is_store_inside_broker(plan: Plan) -> bool:
     """Return whether the coordination store is in the database of the broker."""
-    return plan.coordination == default_coordination_url(plan.broker, "sqlite:")
+    return plan.coordination in (plan.broker, default_coordination_url(plan.broker, "sqlite:"))
 
 
 def broker_prefix_of(plan: Plan) -> str:
