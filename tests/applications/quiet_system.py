@@ -265,6 +265,7 @@ class QuietSystem:
             now=now,
             app=reading(SimpleNamespace(conf=SimpleNamespace(beat_scheduler=CELERIAC_SCHEDULER))),
             beats=reading([]),
+            deaths=reading([]),
             queues=reading(queues),
             waiting_tasks=reading(sample),
             live_consumers=lambda: consumers,
