@@ -45,9 +45,9 @@ def home() -> Iterator[Project]:
     """The user's directory, with a clone. Another user cannot enter pytest's own directories."""
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         made = Project(Path(name), environ={})
-        made.environ.update(
-            HOME=name, TMPDIR=name, PYTHONPATH="", PATH=f"{sys.base_prefix}/bin:/usr/bin:/bin"
-        )
+        # The link to this Python may be in a home directory that the user cannot enter.
+        python = Path(sys.base_prefix).resolve()
+        made.environ.update(HOME=name, TMPDIR=name, PYTHONPATH="", PATH=f"{python}/bin:/usr/bin:/bin")
         made.folder.chmod(0o777)
         assert made.run("git", "clone", "--quiet", str(ROOT), "celeriac").returncode == 0
         yield made

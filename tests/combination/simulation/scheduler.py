@@ -279,6 +279,8 @@ def install() -> None:
     main_thread = threading.main_thread()
     threading.get_ident = lambda: id(getcurrent())
     main_thread._ident = threading.get_ident()
+    # After a fork, Python would compare that id with the real thread's.
+    main_thread._after_fork = lambda new_ident=None: None
     threading._active[main_thread.ident] = main_thread
     threading.Lock = threading._allocate_lock = Lock
     threading.RLock = _threading_local.RLock = threading._PyRLock
