@@ -635,3 +635,27 @@ def test_a_task_with_finally_sleeps_at_the_broker(shop, monkeypatch, action):
     shop.drain()
     expected = (["shipped", "released"], "SUCCESS") if action == "reschedule" else (["released"], "REVOKED")
     assert (shop.ran, result.state) == expected
+
+
+@pytest.mark.parametrize("outer", ["step", "loop", "none"])
+def test_a_cancellation_ends_the_backoff_of_a_retried_function(shop, outer):
+    def fail(_=None):
+        shop.note("tried")
+        raise OSError
+
+    @shop.task
+    def job():
+        ship = celeriac.retrying(fail, limit=5, backoff="1h", on=OSError)
+        with celeriac.on_cancel("undo", shop.note, "refunded"):
+            if outer == "step":
+                celeriac.step("ship", ship)
+            elif outer == "loop":
+                celeriac.for_each("ship", [0, 1], ship)
+            else:
+                ship()
+
+    result = job.delay()
+    shop.drain()
+    cancel(shop, result.id)
+    shop.drain()
+    assert (shop.ran, result.state) == (["tried", "refunded"], "REVOKED")
