@@ -17,6 +17,8 @@ SERVER_FIXTURES = {
     "sqs_server",
 }
 SERVERS = ("redis", "postgres", "rabbitmq", "sqs")
+#: Most tests of these packages build a whole system with a history first.
+SLOW_PACKAGES = ("tests/unit/console/", "tests/unit/deadletters/", "tests/unit/doctor/")
 
 
 def add_options(parser: pytest.Parser) -> None:
@@ -77,7 +79,7 @@ def runs_on(item: pytest.Item, servers: Iterable[str]) -> bool:
 
 def stage_of(item: pytest.Item) -> str:
     """Return "quick" for a test of `make test`, or "long" for one of `make test-integration`."""
-    if item.get_closest_marker("slow"):
+    if item.get_closest_marker("slow") or item.nodeid.startswith(SLOW_PACKAGES):
         return "long"
     if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())) or runs_on(item, SERVERS):
         return "long"
