@@ -20,8 +20,7 @@ def broker(request, tmp_path):
 
 def test_an_ordered_key_continues_after_a_purge(tmp_path, broker):
     ordered = Policy(concurrency=1, ordered=True, key="key")
-    # Under the usual name, an earlier test's app would take part in the purge, and keep the result in its own store.
-    plan = {"name": "purged", "broker": broker, "coordination": broker.replace("broker.db", "flow.db")}
+    plan = {"broker": broker, "coordination": broker.replace("broker.db", "flow.db")}
     shop = Shop(tmp_path, ordered, **plan)
     # Like `celery purge`, this app has not imported the task or its policy.
     operator = Shop(tmp_path, **plan)
@@ -38,7 +37,7 @@ def test_an_ordered_key_continues_after_a_purge(tmp_path, broker):
 @pytest.mark.slow
 def test_a_purge_of_rabbitmq_releases_a_claim(tmp_path, request):
     stores = {"broker": broker_url("rabbitmq", request), "coordination": broker_url("redis", request)}
-    shop = Shop(tmp_path, Policy(unique=Unique()), name="purged", **stores)
+    shop = Shop(tmp_path, Policy(unique=Unique()), **stores)
     with shop.app:
         purged = shop.a.delay("refresh")
         assert shop.a.delay("refresh").id == purged.id

@@ -1,8 +1,8 @@
 """`celeriac reschedule` on the brokers that support it, and its error on the others."""
 
 import json
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -112,11 +112,8 @@ def test_concurrent_changes_all_apply_without_duplicating_the_task(shop, app):
     def change(number):
         reschedule(plan, app, sent.id, change=CallEdit(values=((f"kwargs.by{number}", number),)))
 
-    threads = [threading.Thread(target=change, args=(number,)) for number in range(8)]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join(60)
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(change, range(8)))
     with app.connection_for_write() as connection:
         channel = connection.default_channel
         assert channel.find_delayed_task_message(["default"], sent.id).payload[1] == {

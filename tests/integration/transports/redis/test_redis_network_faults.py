@@ -78,9 +78,17 @@ def send(connection: Connection, body: Any, due_in_s: float | None = None, **opt
     connection.Producer().publish(body, routing_key="jobs", declare=[JOBS], headers=headers, **options)
 
 
+def tracking_clients(client: Redis) -> set[str]:
+    """Return the ids of the connections that fetch."""
+    return {each["id"] for each in client.client_list() if "t" in each["flags"]}
+
+
 def test_fetch_that_arrives_after_its_timeout_takes_no_message(connect, link, client):
+    of_other_tests = tracking_clients(client)
     channel = connect(link.url, socket_timeout=1).default_channel
     assert channel.basic_get("jobs") is None
+    old_connections = tracking_clients(client) - of_other_tests
+    assert old_connections
     link.delay_requests()
     with pytest.raises(BrokerUnavailable):
         channel.basic_get("jobs")
@@ -95,7 +103,7 @@ def test_fetch_that_arrives_after_its_timeout_takes_no_message(connect, link, cl
     link.heal()
     eventually(lambda: not link.has_undelivered_requests)
     # The server closes the old connection once it has run the fetch.
-    eventually(lambda: sum("t" in each["flags"] for each in client.client_list()) <= 1)
+    eventually(lambda: old_connections.isdisjoint(tracking_clients(client)))
 
     assert client.llen("jobs") == 1
 
