@@ -15,10 +15,13 @@ from celeriac.coordination.document_reader import DocumentReader, ServerDocument
 from celeriac.coordination.protocol import (
     ABSENT,
     ANY_VERSION,
+    Change,
+    Committed,
     ConditionalWrite,
     Coordination,
     LeaseTerm,
     VersionedValue,
+    Write,
 )
 from celeriac.coordination.rate_limit import RateSpec
 from celeriac.errors import CoordinationError, CoordinationUnavailable, redacted
@@ -39,12 +42,15 @@ __dir__ = loaded_names(globals())
 __all__ = [
     "ABSENT",
     "ANY_VERSION",
+    "Change",
+    "Committed",
     "ConditionalWrite",
     "Coordination",
     "DocumentReader",
     "LeaseTerm",
     "RateSpec",
     "VersionedValue",
+    "Write",
     "has_forbidden_tables",
     "open_coordination",
     "open_document_reader",

@@ -106,12 +106,14 @@ class LockedLimit:
         """Repeat the overdue hand-offs, start one for each free permit, and schedule the next sweep."""
         read_rows = self.add(sql.CONTINUE_HANDOFFS)
         self.add_last(sql.SWEEP_OR_DELETE)
+        return parse_handoffs(self.name, read_rows)
 
-        def read_handoffs() -> list[ParkedMessage]:
-            rows = sorted(read_rows())
-            return [ParkedMessage(self.name, ticket, bytes(message)) for _, _, ticket, message in rows]
 
-        return read_handoffs
+def parse_handoffs(limit: str, read_rows: Reply) -> ReadHandoffs:
+    """Return a function that converts the reply of `CONTINUE_HANDOFFS`."""
+    return lambda: [
+        ParkedMessage(limit, ticket, bytes(message)) for *_, ticket, message in sorted(read_rows())
+    ]
 
 
 def _lease(ttl: timedelta) -> dict[str, float]:

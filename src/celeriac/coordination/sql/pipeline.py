@@ -36,6 +36,7 @@ _PARAMETER = re.compile(r"(?<!:):(\w+)")
 #: A statement of a permit queue can use each of these a dozen times.
 _TEXT_PARAMETERS = ("limit", "ticket", "run", "dead_run")
 _NOW = "current_setting('celeriac.now')::float8"
+_REFUSAL = "nullif(current_setting('celeriac.refusal', true), '')"
 _CLOCK = "date_part('epoch', clock_timestamp())"
 _SET_NOW = f"set_config('celeriac.now', {_CLOCK}::text, true)"
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED"
@@ -86,6 +87,10 @@ class PipelinedTransaction:
 
     def lock(self, statement: str, **values: object) -> None:
         self.add(f"{statement} RETURNING {_SET_NOW}", **values)
+
+    def refuse(self, reason: str, **values: object) -> Callable[[], str | None]:
+        reply = self.add(f"SELECT set_config('celeriac.refusal', coalesce({reason}, ''), true)", **values)
+        return lambda: reply()[0][0] or None
 
     def read_clock(self) -> Callable[[], float]:
         reply = self.add(f"SELECT {_SET_NOW}")
@@ -272,4 +277,5 @@ def _number_parameters(statement: str, now: str = _NOW) -> tuple[str, list[str]]
         return f"${names.index(name) + 1}::text"
 
     statement = re.sub(r":now\b", now, _join_parts(statement))
+    statement = re.sub(r":refusal\b", _REFUSAL, statement)
     return mark_as_own(_PARAMETER.sub(number, statement)), names

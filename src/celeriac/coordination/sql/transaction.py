@@ -5,7 +5,8 @@ after the commit is therefore one request, and holds no lock while anything trav
 reads their replies and then adds its writes holds its locks for one round trip. SQLite runs each statement at once.
 
 Both databases run the same statements, which are written for PostgreSQL with parameters such as `:name`. `:now` is the
-store's time at the start of the transaction, or at its last `lock` or `read_clock`.
+store's time at the start of the transaction, or at its last `lock` or `read_clock`. `:refusal` is NULL
+until `refuse` sets it.
 """
 
 import re
@@ -32,6 +33,7 @@ _SQLITE_SPELLINGS = {
     r"\bgreatest\(": "max(",
     r"\bposition\((\S+) IN (\w+)\)": r"instr(\2, \1)",
     r" FOR (UPDATE|SHARE)\b": "",
+    r"\bjson_each_text\((:\w+)::json\)": r"json_each(\1)",
 }
 
 
@@ -53,6 +55,9 @@ class Transaction(Protocol):
     def lock(self, statement: str, **values: object) -> None:
         """Add a write that locks one row, and update `:now` once it has the lock."""
 
+    def refuse(self, reason: str, **values: object) -> Callable[[], str | None]:
+        """Set `:refusal` to an expression, which is a text or NULL. The returned function gives its value."""
+
     def read_clock(self) -> Callable[[], float]:
         """Update `:now`, as is necessary after waiting for a lock. The returned function gives that time."""
 
@@ -66,9 +71,11 @@ class SqliteTransaction:
     def __init__(self, connection: Connection, now: float) -> None:
         self._driver: Any = connection.connection.driver_connection
         self._now = now
+        self._refusal: str | None = None
 
     def add(self, statement: str, **values: object) -> Reply:
         values["now"] = self._now
+        values["refusal"] = self._refusal
         rows = []
         try:
             for part in _spell_for_sqlite(statement):
@@ -79,6 +86,10 @@ class SqliteTransaction:
 
     def lock(self, statement: str, **values: object) -> None:
         self.add(statement, **values)
+
+    def refuse(self, reason: str, **values: object) -> Callable[[], str | None]:
+        ((self._refusal,),) = self.add(f"SELECT {reason}", **values)()
+        return lambda: self._refusal
 
     def read_clock(self) -> Callable[[], float]:
         return lambda: self._now
