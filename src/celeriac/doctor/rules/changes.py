@@ -187,7 +187,9 @@ def _is_expected(snapshot: SystemSnapshot, change: Change, queues: Sequence[Queu
 
 def _has_rate(plan: Plan, task: str) -> bool:
     policy = policy_for(plan, task)
-    return any(each and (each.rate or each.rates) for each in (policy, plan.limits.get(policy.limit or "")))
+    return bool(policy.rate or policy.rates) or any(
+        shared.rate or shared.rates for shared in plan.limits_of(policy).values()
+    )
 
 
 def _is_tolerable(plan: Plan, change: Change) -> bool:
