@@ -393,7 +393,7 @@ def test_a_dependent_waits_for_the_replay_of_a_task_that_stored_no_result(make_s
     assert shop.work(dependent.ready) == ["first", "first", "second"]
 
 
-@pytest.mark.parametrize(("is_awaited", "expected"), [(False, ""), (True, "SUCCESS unstored")])
+@pytest.mark.parametrize(("is_awaited", "expected"), [(False, ""), (True, "SUCCESS")])
 def test_an_outcome_outlasts_results_only_if_it_is_awaited(
     make_shop: MakeShop, skip_minutes: SkipMinutes, is_awaited: bool, expected: str
 ) -> None:

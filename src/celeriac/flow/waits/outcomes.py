@@ -1,13 +1,14 @@
 """Records the outcomes of this process's tasks, and releases their dependents.
 
 Nothing is recorded until a task of the plan has been sent with `after=`. From then on, a task that stores no result
-records its outcome before it is acknowledged. Other outcomes are recorded in background batches, if they are awaited.
+is acknowledged only once its outcome is recorded. Other outcomes are recorded in background batches, if they are
+awaited.
 """
 
 import math
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,11 +16,13 @@ from celery import signals, states
 
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.buffer import BUFFER
+from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.permits.dispatcher import PermitDispatcher
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.internals.python import cached_property
+from celeriac.message import TaskMessage
 from celeriac.system.deadlines import call_with_timeout
 from celeriac.system.loops import BackgroundLoop
 
@@ -50,6 +53,8 @@ class TaskOutcomeRecorder:
         self._dependencies = dependencies
         self._dispatcher = dispatcher
         self._unreported: deque[_TaskOutcome] = deque(maxlen=_MAX_REMEMBERED)
+        #: The tasks whose success `record_unstored_end` has recorded, until `add_finished_task` is told of it too.
+        self._recorded: set[str] = set()
         self._is_idle = False
         #: When the newest task without a stored result finished.
         self._unstored_at = -math.inf
@@ -62,7 +67,9 @@ class TaskOutcomeRecorder:
 
     def add_finished_task(self, task_id: str, state: str | None, *, has_result: bool) -> None:
         """Buffer the outcome of a finished task. This never blocks."""
-        if self._overrides.outcomes_are_tracked:
+        if task_id in self._recorded:
+            self._recorded.discard(task_id)
+        elif self._overrides.outcomes_are_tracked:
             # A dependent may read the result.
             BUFFER.call_after_write(partial(self._add, task_id, state, has_result=has_result))
         else:
@@ -93,14 +100,44 @@ class TaskOutcomeRecorder:
             self._is_idle = False
             self._loop.wake()
 
-    def record_outcomes_now(self, task_ids: list[str], state: str, *, has_result: bool = False) -> None:
-        """Record outcomes before their message is acknowledged, so that a crash cannot lose them."""
+    def record_unstored_end(self, message: TaskMessage, state: str, successors: Sequence[str] = ()) -> None:
+        """Record the end of a task that has stored no result. Its message must be kept until this has returned.
+
+        Args:
+            state: Its final state, or IGNORED, which its dependents see as a revocation unless it has stored another.
+            successors: The later steps of its workflow, which end with it unless it has succeeded.
+
+        Raises:
+            CoordinationError: If the coordination store is unavailable.
+        """
+        if state != states.IGNORED and self._context.stores_result(message):
+            return
         if not self._overrides.plan_uses_task_dependencies():
             return
-        try:
+        task_ids = [message.id, *map(str, message.calls or ())]
+        if state == states.SUCCESS:
+            self.record_outcomes(task_ids, state)
+            self._recorded.update(task_ids)
+        elif state != states.IGNORED:
+            self.record_outcomes([*task_ids, *successors], state)
+        elif (stored := self._dependencies.read_result_state_or_pending(message.id)) in states.READY_STATES:
+            self.add_finished_task(message.id, stored, has_result=True)
+        else:
+            self.record_outcomes([message.id], states.REVOKED)
+
+    def record_outcomes(self, task_ids: Sequence[str], state: str, *, has_result: bool = False) -> None:
+        """Record outcomes, and release the dependents. Raises `CoordinationError` during an outage."""
+        if self._overrides.plan_uses_task_dependencies():
             self._report([_TaskOutcome(task_id, state, has_result, time.monotonic()) for task_id in task_ids])
-        except Exception as error:  # The background report is repeated until the store has it.
-            emit("flow", "flow.sweep_failed", error=str(error))
+
+    def record_outcomes_now(self, task_ids: list[str], state: str, *, has_result: bool = False) -> None:
+        """Like `record_outcomes`, for a caller that has no message to keep. A failure is repeated in the background."""
+        try:
+            self.record_outcomes(task_ids, state, has_result=has_result)
+        except CoordinationError as error:
+            emit("flow", "flow.sweep_failed", error=error.message)
+            for task_id in task_ids:
+                self.add_finished_task(task_id, state, has_result=has_result)
 
     def _report(self, outcomes: Iterable[_TaskOutcome]) -> None:
         stored: dict[str, str | None] = {}
