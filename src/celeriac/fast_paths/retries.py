@@ -1,4 +1,4 @@
-"""A fast path for recording a retry, copied from Celery's `TraceInfo.handle_retry`.
+"""A fast path for recording a retry or a deferral, copied from Celery's `TraceInfo.handle_retry`.
 
 Copying and formatting the traceback is a quarter of the cost of a retry. Most of that work depends only on the code
 locations, which are the same every time that a task retries for the same reason, so it is cached.
@@ -40,6 +40,13 @@ def select_trace_info_class() -> Any:
     return _FastRetryTraceInfo if is_fast else trace.TraceInfo
 
 
+def describe_exception(error: BaseException) -> stock_einfo.ExceptionInfo:
+    """Return billiard's description of an exception that a task raises often, such as a deferral."""
+    if is_fast_path_enabled("retry", COPIED):
+        return _build_exception_info(error, error.__traceback__)
+    return stock_einfo.ExceptionInfo((type(error), error, error.__traceback__))
+
+
 class _FastRetryTraceInfo(trace.TraceInfo):
     @override
     def handle_retry(self, task: Any, req: Any, store_errors: bool = True, **_: Any) -> Any:
@@ -55,8 +62,8 @@ class _FastRetryTraceInfo(trace.TraceInfo):
         return info
 
 
-def _build_exception_info(error: BaseException, frames: Any) -> Any:
-    info: Any = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
+def _build_exception_info(error: BaseException, frames: Any) -> stock_einfo.ExceptionInfo:
+    info = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
     info.type, info.internal = type(error), False
     info.tb = _cache_by_traceback_locations(stock_einfo.Traceback, frames)
     info.traceback = format_exception_with_cached_frames(error)

@@ -7,10 +7,10 @@ including the task's policy.
 import logging
 import time
 from collections.abc import Callable
+from copy import copy
 from types import CodeType
 from typing import Any
 
-from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery._state import _task_stack
 from celery.app import trace
@@ -23,7 +23,7 @@ from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
 
 from celeriac.fast_paths.reprs import fast_saferepr
-from celeriac.fast_paths.retries import select_trace_info_class
+from celeriac.fast_paths.retries import describe_exception, select_trace_info_class
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.celery import STANDARD_FIELDS
 
@@ -31,6 +31,8 @@ COPIED = {
     "celery.backends.base:Backend._get_result_meta": ("b3c23555f12a",),  # in `internals.backends`
     "celery.app.base:Celery.now": ("bd331505c5e4",),
     "celery.app.trace:build_tracer": ("bcc8fd527261",),
+    "celery.app.trace:TraceInfo.handle_ignore": ("b7f12807c826",),
+    "celery.app.trace:TraceInfo.handle_reject": ("c73796f9759a",),
     "celery.app.trace:_install_stack_protection": ("2aae7ea32204",),
     "celery.utils.threads:_LocalStack.push": ("84c0208fe064",),
     "celery.utils.threads:_LocalStack.pop": ("972524eac88a",),
@@ -183,10 +185,11 @@ def _handle_task_exception(task: Any, context: Context, error: Exception) -> tup
         Celery's `TraceInfo`, and the exception information for the pool.
     """
     if isinstance(error, Reject | Ignore):
-        is_rejected = isinstance(error, Reject)
-        trace_info = trace.TraceInfo(states.REJECTED if is_rejected else states.IGNORED, error)
-        exc_info = ExceptionInfo(internal=True)
-        (trace_info.handle_reject if is_rejected else trace_info.handle_ignore)(task, context)
+        trace_info = trace.TraceInfo(states.REJECTED if isinstance(error, Reject) else states.IGNORED, error)
+        exc_info = describe_exception(error)
+        # Celery formats the traceback again for this call, which changes its argument.
+        trace_info._log_error(task, context, copy(exc_info))
+        exc_info.internal = True
     else:
         is_retry = isinstance(error, Retry)
         trace_info = select_trace_info_class()(states.RETRY if is_retry else states.FAILURE, error)

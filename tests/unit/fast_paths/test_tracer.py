@@ -1,5 +1,6 @@
 """The fast tracer behaves like Celery's own, whatever a task does."""
 
+import traceback
 from uuid import uuid4
 
 import celery
@@ -10,6 +11,8 @@ from celery.exceptions import Ignore, Reject
 from kombu.exceptions import OperationalError
 
 import celeriac
+from celeriac.fast_paths import retries, tracer
+from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.fast_paths.tracer import build_fast_tracer
 
 PLAN = """
@@ -248,6 +251,31 @@ def test_replaced_tracer_is_used(app):
         "theirs",
         0.0,
     )
+
+
+@pytest.mark.parametrize("name", ["ignored", "rejected"])
+def test_task_without_a_result_is_logged_as_by_celery(app, caplog, name):
+    with caplog.at_level("INFO", logger="celery.app.trace"):
+        run(app, "short", name, ())
+        run(app, "celerys", name, ())
+    ours, celerys = (record for record in caplog.records if record.name == "celery.app.trace")
+    assert (ours.levelno, ours.msg, bool(ours.exc_info)) == (
+        celerys.levelno,
+        celerys.msg,
+        bool(celerys.exc_info),
+    )
+    assert {**ours.data, "id": 0, "traceback": 0} == {**celerys.data, "id": 0, "traceback": 0}
+    assert ours.data["traceback"].splitlines()[-3:] == celerys.data["traceback"].splitlines()[-3:]
+
+
+def test_frames_of_a_repeated_deferral_are_not_formatted_again(app, monkeypatch):
+    def refuse(*_, **__):
+        pytest.fail("a frame was formatted")
+
+    first = run(app, "short", "ignored", ())
+    if is_fast_path_enabled("tracer", tracer.COPIED) and is_fast_path_enabled("retry", retries.COPIED):
+        monkeypatch.setattr(traceback.StackSummary, "format_frame_summary", refuse)
+    assert run(app, "short", "ignored", ()) == first
 
 
 def test_successes_are_logged_as_by_celery(app, caplog):
