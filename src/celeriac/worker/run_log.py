@@ -142,6 +142,10 @@ class RunLog:
         if self._has_store and runs is not None and runs.own[0] != RunKind.CRASHED:
             self._write(message, _Change("remove" if is_deferred else "stop", runs.own))
 
+    def record_first_stop(self, message: Any) -> None:
+        """Record that a first delivery has started and was stopped, which otherwise leaves no trace."""
+        self._write(message, _Change("add", Runs().as_kind(RunKind.STOPPED).own))
+
     def record_end(self, message: Any) -> None:
         """Delete the run ids of an attempt that has ended."""
         if Runs.of(message) is not None:
