@@ -62,9 +62,8 @@ def find_limits_that_pools_can_exceed(plan: Plan, app: Celery) -> Iterator[PlanE
 
 
 def _must_stop_without_permit(plan: Plan, policy: Policy) -> bool:
-    shared = plan.limits.get(policy.limit or "")
     return policy.on_lease_loss != "continue" and (
         policy.concurrency is not None
-        or (shared is not None and shared.concurrency is not None)
+        or any(shared.concurrency for shared in plan.limits_of(policy).values())
         or (isinstance(policy.unique, Unique) and policy.unique.until != "start")
     )
