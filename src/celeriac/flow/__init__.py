@@ -4,8 +4,11 @@ Each subpackage is one subject. The modules beside them are shared: `FlowControl
 the sender's side, and `execution` is the worker's.
 """
 
-from celeriac.flow.control import FlowControl, get_flow_control
-from celeriac.flow.throttling.breaker import BreakerState, SharedBreaker
-from celeriac.flow.throttling.rates import SharedRateLimiter
+from celeriac.lazy_names import loaded_names
+lazy from celeriac.flow.control import FlowControl, get_flow_control
+lazy from celeriac.flow.throttling.breaker import BreakerState, SharedBreaker
+lazy from celeriac.flow.throttling.rates import SharedRateLimiter
+
+__dir__ = loaded_names(globals())
 
 __all__ = ["BreakerState", "FlowControl", "SharedBreaker", "SharedRateLimiter", "get_flow_control"]

@@ -19,11 +19,14 @@ import msgspec
 from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware, timezone
 from kombu import compression
-from kombu.asynchronous.timer import to_timestamp
 from kombu.exceptions import DecodeError
+lazy from kombu.asynchronous.timer import to_timestamp
 
+from celeriac.lazy_names import loaded_names
 from celeriac.message.stubs import STUB_CALLBACKS
 from celeriac.message.wire import PREFIXES
+
+__dir__ = loaded_names(globals())
 
 #: The maximum length of a task id or name, which are used in keys and log lines.
 _MAX_NAME_CHARS = 1024

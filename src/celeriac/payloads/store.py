@@ -20,13 +20,11 @@ import msgspec
 from celery.exceptions import Reject
 from msgspec.structs import replace
 
-from celeriac.coordination import open_coordination
-from celeriac.coordination.documents import overwrite_document
 from celeriac.errors import PayloadError, PayloadsUnavailable, SecurityError
 from celeriac.events import emit
 from celeriac.internals.celery import current_task
+from celeriac.lazy_names import loaded_names
 from celeriac.origin import install_command
-from celeriac.payloads.objects import Directory, ObjectStore
 from celeriac.plan import Payloads, Plan
 from celeriac.plan.app_urls import AppUrls
 from celeriac.plan.stores import stores_of
@@ -36,6 +34,11 @@ from celeriac.system.backoff import Backoff
 from celeriac.system.deadlines import start_call, time_left_s
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.pool_process import SLOT
+lazy from celeriac.coordination import open_coordination
+lazy from celeriac.coordination.documents import overwrite_document
+lazy from celeriac.payloads.objects import Directory, ObjectStore
+
+__dir__ = loaded_names(globals())
 
 #: The suffix of a note's name.
 NOTE = ".note"

@@ -15,8 +15,8 @@ from celeriac.lazy_names import loaded_names
 from celeriac.publish.continuations import is_continuation
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, OutboxMessageStore, is_in_outbox_block
 from celeriac.runtime import find_runtime
-from celeriac.system.threads import run_in_thread
 lazy from celeriac.publish.outbox.django_transactions import OPEN_TRANSACTIONS
+lazy from celeriac.system.threads import run_in_thread
 
 __dir__ = loaded_names(globals())
 

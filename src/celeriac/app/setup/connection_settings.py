@@ -11,11 +11,6 @@ from typing import Any
 
 from kombu.connection import Connection as KombuConnection
 
-from celeriac.app.setup.broker_selection import (
-    discard_fallback_broker_selection,
-    select_reachable_broker_or_first_listed,
-)
-from celeriac.app.setup.flow import create_flow_control
 from celeriac.app.setup.settings import (
     broker_dependent_settings,
     broker_transport_options_from_plan,
@@ -32,6 +27,7 @@ from celeriac.internals.configuration import (
     remove_assignment,
     write_settings,
 )
+from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
 from celeriac.plan.app_urls import AppUrls, apply_app_urls
 from celeriac.plan.brokers import capabilities_of, make_sqlite_url_absolute
@@ -42,6 +38,12 @@ from celeriac.runtime import attach_runtime, runtime_of
 from celeriac.transports.connection import Connection
 from celeriac.transports.location import to_kombu_url_and_transport
 from celeriac.transports.settings import CONNECTION_SETTINGS
+lazy from celeriac.app.setup.broker_selection import (
+    discard_fallback_broker_selection,
+    select_reachable_broker_or_first_listed,
+)
+
+__dir__ = loaded_names(globals())
 
 _URLS = ("broker_url", "broker_read_url", "result_backend")
 _WATCHED = (*_URLS, *CONNECTION_SETTINGS, "redis_backend_use_ssl")
@@ -104,7 +106,7 @@ class BrokerSettingsDeriver:
 
     def _attach_plan(self, plan: Plan) -> None:
         app, self.plan = self._app, plan
-        attach_runtime(app, replace(runtime_of(app), plan=plan, flow=create_flow_control(plan, app)))
+        attach_runtime(app, replace(runtime_of(app), plan=plan, flow=None))
 
     def _follow_app_urls(self, before: Plan) -> None:
         """Make the runtime use the broker and the result backend that the app sets itself."""

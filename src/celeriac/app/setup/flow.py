@@ -2,11 +2,11 @@
 
 from celery import Celery
 
-from celeriac.flow import FlowControl
-from celeriac.flow.search import PendingSearch
 from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
 lazy from celeriac.app.pending_stores.predecessors import LostDependencyDetector
+lazy from celeriac.flow import FlowControl
+lazy from celeriac.flow.search import PendingSearch
 
 __dir__ = loaded_names(globals())
 

@@ -12,13 +12,13 @@ from kombu.entity import Queue
 
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
-from celeriac.flow import get_flow_control
 from celeriac.flow.identity import policy_has_flow_control
 from celeriac.lazy_names import loaded_names
 from celeriac.message import wire
 from celeriac.message.wire import MessageFilter
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.purging import PURGE_OBSERVERS
+lazy from celeriac.flow import get_flow_control
 lazy from celeriac.worker.revoking import record_messages_as_revoked
 
 __dir__ = loaded_names(globals())
