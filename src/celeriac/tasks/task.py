@@ -4,20 +4,23 @@ from typing import Any, ClassVar, cast, override
 
 import celery
 
-from celeriac.backends.base import ResultBackend
-from celeriac.backends.readable import readable_value
 from celeriac.errors import PayloadError
+from celeriac.lazy_names import loaded_names
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask
-from celeriac.steps.journals.stored_errors import is_final
-from celeriac.steps.runs.run import forgiven_retries
-from celeriac.system.progress_marks import mark_progress
 from celeriac.tasks.awaited_sends import warn_if_awaited
-from celeriac.tasks.large_calls import is_unloaded
 from celeriac.tasks.policy import REQUEST, STRATEGY, set_policy
-from celeriac.tasks.running import wrap_task_run
-from celeriac.tasks.script_names import warn_of_script_name
 from celeriac.tasks.sending import is_plain_call, send_with_policy
+from celeriac.tasks.wrapping import wrap_task_run
+lazy from celeriac.backends.base import ResultBackend
+lazy from celeriac.backends.readable import readable_value
+lazy from celeriac.steps.journals.stored_errors import is_final
+lazy from celeriac.steps.runs.run import forgiven_retries
+lazy from celeriac.system.progress_marks import mark_progress
+lazy from celeriac.tasks.large_calls import is_unloaded
+lazy from celeriac.tasks.script_names import warn_of_script_name
+
+__dir__ = loaded_names(globals())
 
 
 class Task(celery.Task):
