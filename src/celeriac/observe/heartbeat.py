@@ -13,10 +13,11 @@ from typing import Any, override
 
 import msgspec
 from celery import Celery, bootsteps, signals
-from celery.concurrency.solo import TaskPool as SoloPool
 from celery.worker import state
+lazy from celery.concurrency.solo import TaskPool as SoloPool
 
 from celeriac.events import emit
+from celeriac.lazy_names import loaded_names
 from celeriac.observe.vitals import Vitals, VitalsMonitor, decode_vitals
 from celeriac.plan import Plan
 from celeriac.system import private_files
@@ -26,6 +27,8 @@ from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.pool_process import SLOT
 from celeriac.transports.driver import transport_extensions_or_default
 from celeriac_probe import heartbeats
+
+__dir__ = loaded_names(globals())
 
 BEAT_EVERY_S = 1.0
 #: How long a solo task without a time limit may block the loop before the worker counts as hung.

@@ -27,6 +27,7 @@ from celery.result import AsyncResult, EagerResult
 from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
 from celeriac.events import emit
 from celeriac.internals.celery import is_called_as_function, wrap_errback_calls
+from celeriac.lazy_names import loaded_names
 from celeriac.message import TaskMessage, wire
 from celeriac.message.canvas import errbacks_of_chord_body
 from celeriac.message.full_queues import mark_as_accepted
@@ -35,8 +36,10 @@ from celeriac.protocols import Args, BoundTask
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
 from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
-from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
+lazy from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
+
+__dir__ = loaded_names(globals())
 
 #: Calls the errbacks of a request, as Celery does. It takes the request, the exception and the traceback.
 type CallErrbacks = Callable[[Any, BaseException, Any], None]
