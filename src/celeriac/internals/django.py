@@ -1,5 +1,6 @@
 """Django's open transactions. Only a private attribute tells those of the application from that of a `TestCase`."""
 
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -12,14 +13,37 @@ from celeriac.lazy_names import loaded_names
 
 __dir__ = loaded_names(globals())
 
+#: libpq's status of a connection whose transaction is open and has not failed.
+_IN_TRANSACTION = 2
+
 
 def aliases_in_transaction() -> list[str]:
-    """Return the databases on which this thread has an atomic block open. Those of a `TestCase` do not count."""
+    """Return the databases on which this thread has a transaction open. That of a `TestCase` does not count."""
     return [
         connection.alias
         for connection in _open_connections()
-        if not all(map(_is_of_test, connection.atomic_blocks))
+        if not all(map(_is_of_test, connection.atomic_blocks)) or _has_manual_changes(connection)
     ]
+
+
+def is_committed_manually(alias: str) -> bool:
+    """Return whether the application has turned autocommit off. Django then runs no hook at a commit."""
+    connection = connections[alias]
+    return not (connection.commit_on_exit if connection.in_atomic_block else connection.autocommit)
+
+
+def _has_manual_changes(connection: Any) -> bool:
+    """Return whether a transaction without an atomic block has written. One that has only read may never commit."""
+    driver = connection.connection
+    if driver is None or connection.autocommit or connection.in_atomic_block:
+        return False
+    if connection.vendor == "sqlite":
+        return bool(driver.in_transaction)
+    if connection.vendor != "postgresql" or driver.info.transaction_status != _IN_TRANSACTION:
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT txid_current_if_assigned()")
+        return cursor.fetchone()[0] is not None
 
 
 def is_in_test_transaction() -> bool:
@@ -27,11 +51,14 @@ def is_in_test_transaction() -> bool:
     return any(_is_of_test(block) for connection in _open_connections() for block in connection.atomic_blocks)
 
 
-def call_after_commits(aliases: Sequence[str], function: Callable[[], object]) -> None:
-    """Call a function after the last of these transactions has committed, unless any of them rolls back."""
-    if len(aliases) == 1:
-        connections[aliases[0]].on_commit(function)
-        return
+def call_after_commits(
+    aliases: Sequence[str], function: Callable[[], object], *, is_first: bool = False
+) -> None:
+    """Call a function after the last of these transactions has committed, unless any of them rolls back.
+
+    Args:
+        is_first: Whether to call it before the application's hooks. Django skips all hooks after one that fails.
+    """
     uncommitted = set(aliases)
 
     def record_commit(alias: str) -> None:
@@ -40,7 +67,52 @@ def call_after_commits(aliases: Sequence[str], function: Callable[[], object]) -
             function()
 
     for alias in aliases:
-        connections[alias].on_commit(partial(record_commit, alias))
+        connection = connections[alias]
+        hook = partial(record_commit, alias)
+        # `captureOnCommitCallbacks` finds the hooks of its block by their position.
+        if is_first and not is_in_test_transaction():
+            _put_first(connection, hook)
+        else:
+            connection.on_commit(hook)
+
+
+@dataclass
+class _FirstHook:
+    """A hook that precedes the application's. Its failure is raised later, so that Django does not skip those."""
+
+    function: Callable[[], object]
+    #: The hooks of one transaction share this list.
+    failures: list[Exception]
+
+    def __call__(self) -> None:
+        if self.failures:
+            return
+        try:
+            self.function()
+        except Exception as error:
+            self.failures.append(error)
+
+    def raise_failure(self) -> None:
+        if self.failures:
+            raise self.failures[0]
+
+
+@dataclass
+class _EarlierSavepoints:
+    """The savepoints whose rollback discards a hook. Django's own set lacks those from `transaction.savepoint()`."""
+
+    last_number: int
+
+    def __contains__(self, savepoint_id: str) -> bool:
+        return int(savepoint_id.rpartition("_x")[2]) <= self.last_number
+
+
+def _put_first(connection: Any, function: Callable[[], object]) -> None:
+    hooks = connection.run_on_commit
+    position = bisect_left(hooks, True, key=lambda hook: not isinstance(hook[1], _FirstHook))
+    first = _FirstHook(function, hooks[0][1].failures if position else [])
+    hooks.insert(position, (_EarlierSavepoints(connection.savepoint_state), first, False))
+    connection.on_commit(first.raise_failure)
 
 
 @dataclass

@@ -135,6 +135,60 @@ with transaction.atomic(), connection.cursor() as cursor:
     async_to_sync(welcome.adelay)()
     answer = cursor.execute("SELECT task FROM celeriac_outbox WHERE task IS NOT NULL").fetchall()
 """
+AROUND_HOOKS = """
+from contextlib import suppress
+from django.db import transaction
+from celeriac.errors import SendingError
+from celeriac.publish.outbox import django_transactions
+from shop.tasks import pay
+
+answer = []
+
+def send(app, alias, messages):
+    answer.extend(message.id for message in messages if message.is_task)
+    if messages[0].id == "refused":
+        raise ConnectionError
+
+django_transactions._send_committed = send
+with suppress(ZeroDivisionError), transaction.atomic():
+    transaction.on_commit(lambda: 1 / 0)
+    pay.apply_async(["ann"], task_id="first")
+    savepoint = transaction.savepoint()
+    pay.apply_async(["ann"], task_id="rolled back")
+    transaction.savepoint_rollback(savepoint)
+    pay.apply_async(["ann"], task_id="second")
+    transaction.savepoint_rollback(transaction.savepoint())
+try:
+    with transaction.atomic():
+        transaction.on_commit(lambda: answer.append("hook"))
+        pay.apply_async(["ann"], task_id="refused")
+except ConnectionError:
+    answer.append("raised")
+
+transaction.set_autocommit(False)
+try:
+    with transaction.atomic():
+        pay.delay("ann")
+except SendingError as error:
+    answer.append(error.code)
+"""
+WITHOUT_AUTOCOMMIT = """
+from celery import current_app as app
+from django.db import transaction
+from shop.models import Order
+
+def send(name):
+    return app.send_task("shop.note", [name])
+
+transaction.set_autocommit(False)
+Order.objects.count()
+answer = [send("after a read").get(timeout=100)]
+for end in (transaction.rollback, transaction.commit):
+    Order.objects.create(name="ann")
+    result = send(end.__name__)
+    end()
+answer.append(result.get(timeout=100))
+"""
 OWN_APP = """
 from celery import Celery
 
@@ -190,6 +244,20 @@ def test_sending_does_not_make_a_sqlite_transaction_fail_after_it_has_read(proje
     start_worker(site)
 
     assert site.ask(BESIDE_THE_RELAY, within=250) == [20, 20]
+
+
+def test_a_call_in_memory_follows_savepoints_and_outlasts_a_failing_hook(project):
+    answer = open_site(project, is_migrated=False).ask(AROUND_HOOKS)
+
+    assert answer == ["first", "second", "refused", "hook", "raised", "SEND-900"]
+
+
+def test_a_call_belongs_to_a_manual_transaction_that_has_written(project):
+    site = open_site(project, is_migrated=True)
+    start_worker(site)
+
+    assert site.ask(WITHOUT_AUTOCOMMIT, within=250) == ["after a read", "commit"]
+    assert "rollback" not in (site.folder / "ran.txt").read_text()
 
 
 def test_a_coroutine_sends_in_the_transaction_of_the_thread_that_awaits_it(project):

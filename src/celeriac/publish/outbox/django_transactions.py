@@ -9,9 +9,15 @@ from functools import partial
 from typing import Any
 
 from celery import Celery
-from django.db import OperationalError
+from django.db import OperationalError, transaction
 
-from celeriac.internals.django import aliases_in_transaction, call_after_commits, mark_as_uncommitted
+from celeriac.errors import SendingError
+from celeriac.internals.django import (
+    aliases_in_transaction,
+    call_after_commits,
+    is_committed_manually,
+    mark_as_uncommitted,
+)
 from celeriac.message import TaskMessage
 from celeriac.publish.joining import using_block
 from celeriac.publish.outbox.context_manager import TransactionMessageStore, belongs_in_outbox
@@ -33,6 +39,11 @@ class _OpenTransactions:
         if not aliases or not all(belongs_in_outbox(app, message) for message in messages):
             return False
         outbox_alias = find_django_outbox(app, aliases)
+        if manual := list(filter(is_committed_manually, aliases)):
+            if aliases != [outbox_alias]:
+                raise _manual_transaction_error(manual[0])
+            with transaction.atomic(manual[0]):  # Django accepts hooks only in an atomic block.
+                return _store(app, manual[0], messages)
         if aliases == [outbox_alias]:
             try:
                 return _store(app, aliases[0], messages)
@@ -40,12 +51,25 @@ class _OpenTransactions:
                 # SQLite does not let a transaction that has only read wait for another writer.
                 if not str(getattr(error.__cause__, "sqlite_errorname", "")).startswith("SQLITE_BUSY"):
                     raise
-        call_after_commits(aliases, partial(_send_committed, app, outbox_alias, list(messages)))
+        call_after_commits(
+            aliases, partial(_send_committed, app, outbox_alias, list(messages)), is_first=True
+        )
         mark_as_uncommitted({message.id for message in messages if message.is_task})
         return True
 
 
 OPEN_TRANSACTIONS = _OpenTransactions()
+
+
+def _manual_transaction_error(alias: str) -> SendingError:
+    return SendingError(
+        "SEND-900",
+        "this call cannot wait for the open transaction. With autocommit off, that needs the outbox's table in the "
+        "same database, and no transaction on another.",
+        at=f'settings.DATABASES["{alias}"]',
+        fix="send it after transaction.commit(), or at once with apply_async(on_commit=False), or run "
+        "`manage.py migrate` if the table is missing",
+    ).ending_with("Nothing was sent.")
 
 
 def _store(app: Celery, alias: str, messages: Sequence[TaskMessage]) -> bool:
