@@ -558,6 +558,23 @@ def test_imports_that_the_app_discards_are_a_difference(place):
     assert done.returncode == 1 and "APP-155" in done.stdout
 
 
+def test_adoption_reports_a_cache_that_would_make_every_send_fail(place):
+    place.write(
+        "shop_settings.py",
+        "SECRET_KEY = 'x'\nCELERY_BROKER_URL = 'redis://127.0.0.1:1'\nCACHES = {'default': "
+        "{'BACKEND': 'django.core.cache.backends.redis.RedisCache', 'LOCATION': CELERY_BROKER_URL}}\n",
+    )
+    place.write(
+        "shop.py",
+        "import celery, os\nos.environ['DJANGO_SETTINGS_MODULE'] = 'shop_settings'\napp = celery.Celery()\n"
+        "app.config_from_object('django.conf:settings', namespace='CELERY')\n",
+    )
+
+    done = place.celeriac("adopt", "-A", "shop")
+
+    assert done.returncode == 1 and "PLAN-412" in done.stdout
+
+
 def test_plan_takes_effect_in_a_django_site_and_a_lost_schedule_is_an_error(place):
     place.write(
         "shop_settings.py",

@@ -23,6 +23,7 @@ from celeriac.onboarding.adopting.construction import Construction, Construction
 from celeriac.onboarding.adopting.schedule_comparison import ScheduleComparison
 from celeriac.onboarding.adopting.trial import Edit, apply_edits_on_import
 lazy from celeriac.app import load_app
+lazy from celeriac.app.checks.caches import find_caches_beside_stores
 lazy from celeriac.app.checks.certificates import find_unchecked_certificates
 lazy from celeriac.app.checks.misrouting import other_apps_with_tasks
 lazy from celeriac.app.checks.verification import find_unapplied_settings
@@ -33,6 +34,7 @@ lazy from celeriac.onboarding.adopting.next_calls import compare_next_calls
 lazy from celeriac.plan import read_plan
 lazy from celeriac.plan.app_urls import AppUrls
 lazy from celeriac.plan.executors import TIME_LIMITS
+lazy from celeriac.runtime import configured_plan
 
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
 _NETWORK_EVENTS = ("socket.connect", "socket.getaddrinfo")
@@ -273,7 +275,8 @@ def _verify_plan(app: Any, snapshot: AppSnapshot, constructions: ConstructionLog
         path: constructions.find(other)
         for other, path in other_apps_with_tasks(app, app.celeriac.plan).items()
     }
-    refusals = [problem for problem in find_unchecked_certificates(app) if problem.severity == "error"]
+    problems = [*find_unchecked_certificates(app), *find_caches_beside_stores(configured_plan(app))]
+    refusals = [problem for problem in problems if problem.severity == "error"]
     snapshot.unapplied = [
         (f"{error.code} {error.message}", error.fix) for error in (*find_unapplied_settings(app), *refusals)
     ]
