@@ -76,6 +76,45 @@ def test_shared_task_is_refused_if_its_calls_would_stay_in_an_unread_queue(proje
     assert (problem["code"], problem["severity"]) == ("PLAN-413", "error")
 
 
+ONLY_FOR_WORKERS = """
+import celeriac
+from celery import shared_task
+
+@shared_task
+def resize(): ...
+
+@celeriac.task
+def upload():
+    resize.delay()
+"""
+
+
+def test_shared_task_is_not_refused_if_workers_send_it(project):
+    (problem,) = problems(
+        project(tasks=ONLY_FOR_WORKERS, environ={"CELERY_BROKER_URL": "sqlite:///broker.db"})
+    )
+
+    assert (problem["code"], problem["severity"]) == ("PLAN-413", "warning")
+
+
+CLASSES = """
+class Notify(app.Task):
+    name = "notify"
+
+    def __init__(self, channel="mail"):
+        self.channel = channel
+
+    def run(self): ...
+
+class Charge(app.Task):
+    name = "notify"
+
+    def run(self): ...
+
+class Louder(Notify): ...
+
+app.register_task(Notify)
+"""
 FACTORY = """
 def define(channel):
     @app.task
@@ -116,6 +155,30 @@ def test_two_functions_with_one_name_are_refused(project, tasks):
 
 def test_a_function_that_is_defined_twice_is_not_refused(project):
     assert problems(project(tasks=CREATE_APP + FACTORY + 'define("mail"), define("mail")')) == []
+
+
+def with_named_app(project, tasks):
+    shop = project(tasks=CREATE_APP + tasks)
+    plan = (shop.folder / "celeriac.toml").read_text()
+    shop.write("celeriac.toml", plan.replace("[celeriac]", '[celeriac]\napp = "shop_tasks:app"'))
+    return shop
+
+
+@pytest.mark.parametrize("second", ["Charge", "Notify('sms')"])
+def test_two_task_classes_with_one_name_are_refused(project, second):
+    (problem,) = problems(with_named_app(project, f"{CLASSES}app.register_task({second})"))
+
+    assert (problem["code"], problem["severity"]) == ("PLAN-945", "error")
+
+
+def test_a_task_class_that_workers_would_not_know_is_refused(project):
+    assert refusal_by_check_and_worker(project(tasks=CREATE_APP + CLASSES + TASKS)) == "PLAN-901"
+
+
+def test_a_class_that_is_registered_again_or_replaced_by_a_subclass_is_not_refused(project):
+    again = "app.register_task(Notify), app.register_task(Louder)"
+
+    assert problems(with_named_app(project, CLASSES + again)) == []
 
 
 def test_client_app_without_tasks_is_not_reported(project):

@@ -16,7 +16,8 @@ from celeriac.events import emit
 from celeriac.internals.celery import has_created_other_app
 from celeriac.plan import Plan
 from celeriac.plan.report import raise_errors
-from celeriac.runtime import Runtime
+from celeriac.runtime import Runtime, find_runtime
+from celeriac.units import format_names
 
 #: The ways in which a module gives its process the plan's app.
 _CREATES_APP = re.compile(
@@ -24,6 +25,7 @@ _CREATES_APP = re.compile(
     rb"|from celeriac(?:\.app)? import (?:\([^)]*|[^\n]*)\b(?:create_app|adopt|load_app)\b"
 )
 _SENDS = re.compile(rb"\.(?:delay|apply_async)\(")
+_MAX_NAMES = 5
 
 
 def refuse_misrouted_tasks_at_start(app: Celery, plan: Plan) -> None:
@@ -46,7 +48,7 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
     must already be imported.
     """
     pool_modules = {pool.app.partition(":")[0] for pool in plan.pools.values() if pool.app}
-    return [
+    problems = [
         PlanError(
             "PLAN-245",
             f'the tasks of the Celery app "{path}" do not use the plan. delay() sends them to that app\'s broker '
@@ -60,6 +62,27 @@ def check_tasks_owned_by_other_apps(app: Celery, plan: Plan) -> list[PlanError]:
         for other, path in other_apps_with_tasks(app, plan).items()
         if path.partition(":")[0] not in pool_modules
     ]
+    if plan.app is None and not pool_modules:
+        problems += _find_tasks_of_second_app(app, plan)
+    return problems
+
+
+def _find_tasks_of_second_app(app: Celery, plan: Plan) -> Iterator[PlanError]:
+    """Yield an error if a module's own app has tasks that it does not share, such as those from `register_task`."""
+    for name in plan.imports:
+        for variable, other in list(getattr(sys.modules.get(name), "__dict__", {}).items()):
+            runtime = find_runtime(other) if issubclass(type(other), Celery) and other.finalized else None
+            if runtime is None or runtime.plan.name != plan.name:
+                continue
+            if missing := sorted(other.tasks.keys() - app.tasks.keys()):
+                yield PlanError(
+                    "PLAN-901",
+                    f"workers would not know {format_names(missing, _MAX_NAMES)}, because they create another app "
+                    "than the one on which it is registered.",
+                    at=f"{name}:{variable}",
+                    fix=f'set app = "{name}:{variable}" under [celeriac]',
+                )
+                return
 
 
 def _sends_past_pools(other: Celery, app: Celery, plan: Plan) -> bool:
@@ -81,18 +104,20 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
     """Return a problem if the plan's modules use `@shared_task`, and nothing in the project creates an app.
 
     Celeriac's commands create the app before they import the tasks, but a sender that imports only the tasks gets
-    Celery's fallback app. That is an error if the project has such a sender, or if the fallback app would find the
-    broker and lose calls without failing. The task modules must already be imported.
+    Celery's fallback app. That is an error if the project has such a sender, or if a task can only have one and the
+    fallback app would find the broker and lose its calls without failing. The task modules must already be imported.
     """
     if plan.app is not None or has_created_other_app(app):
         return []
     if any(pool.app for pool in plan.pools.values()):
         return []
-    modules = [
-        name
+    shared = [
+        (name, task)
         for name in plan.imports
-        if any(task.app is app and not _is_celeriac_task(task) for task in _tasks_in_module(name))
+        for task in _tasks_in_module(name)
+        if task.app is app and not _is_celeriac_task(task)
     ]
+    modules = list(dict.fromkeys(name for name, _ in shared))
     sources = dict(_read_project_modules(plan.folder)) if modules else {}
     if not modules or any(map(_CREATES_APP.search, sources.values())):
         return []
@@ -101,7 +126,11 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
     if finds_broker:
         destination = 'the queue "celery" of CELERY_BROKER_URL'
     is_read = finds_broker and any("celery" in pool.queues for pool in plan.pools.values())
-    is_lost = not is_read and (finds_broker or _has_sender(sources, modules))
+    loaded = _list_loaded_files()
+    in_workers = b"\n".join(source for path, source in sources.items() if path.absolute() in loaded)
+    others = {path: source for path, source in sources.items() if path.absolute() not in loaded}
+    needs_sender = not all(_is_sent_by_workers(task, in_workers) for _, task in shared)
+    is_lost = not is_read and ((finds_broker and needs_sender) or _has_sender(others, modules))
     return [
         PlanError(
             "PLAN-413",
@@ -126,16 +155,26 @@ def _read_project_modules(folder: Path) -> Iterator[tuple[Path, bytes]]:
                 yield path, path.read_bytes()
 
 
-def _has_sender(sources: Mapping[Path, bytes], task_modules: Sequence[str]) -> bool:
-    """Return whether a module that is neither a test nor a part of the worker imports tasks and sends a call."""
+def _list_loaded_files() -> set[Path]:
     files = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
-    loaded = {Path(file).absolute() for file in files if isinstance(file, str)}
+    return {Path(file).absolute() for file in files if isinstance(file, str)}
+
+
+def _is_sent_by_workers(task: Task, source: bytes) -> bool:
+    """Return whether a schedule names a task, or the workers' source calls one of its methods, such as `delay`."""
+    if any(entry.get("task") == task.name for entry in task.app.conf.beat_schedule.values()):
+        return True
+    return bool(re.search(rf"\b{re.escape(task.__name__)}\.\w+\(".encode(), source))
+
+
+def _has_sender(sources: Mapping[Path, bytes], task_modules: Sequence[str]) -> bool:
+    """Return whether one of these modules, other than a test, imports tasks and sends a call."""
     names = "|".join(re.escape(module.rpartition(".")[2]) for module in task_modules)
     imports_tasks = re.compile(rf"^\s*(?:from|import) .*\b(?:{names})\b".encode(), re.MULTILINE)
     return any(
         _SENDS.search(source) and imports_tasks.search(source)
         for path, source in sources.items()
-        if path.absolute() not in loaded and not path.name.startswith("test")
+        if not path.name.startswith("test")
     )
 
 
