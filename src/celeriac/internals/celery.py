@@ -367,6 +367,12 @@ def wrap_errback_calls(app: Any, wrapper: Callable[..., None]) -> None:
         wrap(app._backend)
 
 
+def own_backend_of(task: Any) -> object | None:
+    """Return the result backend that a task has in place of its app's. Unlike `task.backend`, this creates none."""
+    declared: object = inspect.getattr_static(task, "backend")
+    return task._backend if isinstance(declared, property) else declared
+
+
 def is_called_as_function(errback: Any) -> bool:
     """Return whether Celery passes the request, the exception and the traceback to an errback, without a message."""
     header = getattr(errback.type, "__header__", None)

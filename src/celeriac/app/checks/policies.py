@@ -15,6 +15,7 @@ from celeriac.backends.base import ResultBackend
 from celeriac.errors import CeleriacError, PlanError
 from celeriac.events import emit
 from celeriac.flow.merging.equality import UnclearEquality
+from celeriac.internals.celery import own_backend_of
 from celeriac.message.arguments import is_position_in_doubt, position_of
 from celeriac.plan import Plan, Policy, matching_task_pattern
 from celeriac.plan.check import (
@@ -126,24 +127,29 @@ def _find_unencrypted_results(app: Celery, tasks: Mapping[str, BoundTask]) -> It
     guard = message_guard_of(app)
     if guard is None:
         return
-    exposed = [
-        name
-        for name, task in tasks.items()
-        if guard.requires_encryption(name) and (not task.ignore_result or task.store_errors_even_if_ignored)
-    ]
-    if not exposed:
-        return
+    for name, task in tasks.items():
+        stores_nothing = task.ignore_result and not task.store_errors_even_if_ignored
+        if stores_nothing or not guard.requires_encryption(name):
+            continue
+        backend = _backend_class_of(app, task)
+        if not issubclass(backend, ResultBackend | DisabledBackend):
+            yield PlanError(
+                "PLAN-981",
+                f"{name} is encrypted, but {backend.__module__}.{backend.__qualname__} would store its results and "
+                "errors in plain text.",
+                at=f"the policy of {name}",
+                fix="keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add "
+                "results = { ignore = true } to the entry of each encrypted task",
+            )
+            return
+
+
+def _backend_class_of(app: Celery, task: BoundTask) -> type:
+    if (own := own_backend_of(task)) is not None:
+        return type(own)
     # Creating a backend can connect to its server.
     backend, _ = by_url(app.backend_cls or app.conf.result_backend, app.loader)
-    if not issubclass(backend, ResultBackend | DisabledBackend):
-        yield PlanError(
-            "PLAN-981",
-            f"{exposed[0]} is encrypted, but {backend.__module__}.{backend.__qualname__} would store its results and "
-            "errors in plain text.",
-            at=f"the policy of {exposed[0]}",
-            fix="keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add "
-            "results = { ignore = true } to the entry of each encrypted task",
-        )
+    return backend
 
 
 def _can_be_routed(app: Celery, task: BoundTask) -> bool:
