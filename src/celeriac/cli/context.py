@@ -16,7 +16,7 @@ lazy from msgspec.structs import replace
 
 from celeriac.errors import AppError, CeleriacError, CommandError, redacted
 from celeriac.internals.python import cached_property
-from celeriac.system.isolation import current_isolation
+from celeriac.lazy_names import loaded_names
 lazy from celeriac.app import load_app
 lazy from celeriac.app.setup.broker_selection import select_broker
 lazy from celeriac.app.setup.loading import list_top_level_project_modules
@@ -29,7 +29,10 @@ lazy from celeriac.plan.effective import register_celery_settings_source
 lazy from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 lazy from celeriac.plan.report import closest_match
 lazy from celeriac.runtime import Runtime
+lazy from celeriac.system.isolation import current_isolation
 lazy from celeriac_probe import dotenv
+
+__dir__ = loaded_names(globals())
 
 
 class Project:

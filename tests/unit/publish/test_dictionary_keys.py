@@ -1,5 +1,7 @@
 """A call is refused if JSON would change a dictionary key in its arguments, and no annotation restores it."""
 
+from collections import Counter
+
 import pytest
 from celery import Celery, chord, group
 
@@ -75,3 +77,12 @@ def test_an_adopted_app_sends_what_celery_would(tmp_path):
     with celeriac.adopt(Celery(set_as_current=False), celeriac.Plan(folder=tmp_path)) as app:
         app.task(untyped, shared=False).delay(RATES)
         assert len(take_all(app, "celery")) == 1
+
+
+def test_the_annotation_of_a_counter_restores_its_keys(shop):
+    def count(sold: Counter[int]) -> int:
+        return sold[7]
+
+    result = celeriac.task(count, app=shop.app, name="count", shared=False).delay(Counter(RATES))
+    shop.work(result.ready)
+    assert result.get(20) == 20
