@@ -6,6 +6,7 @@ from typing import Any
 
 from kombu.utils.imports import symbol_by_name
 
+from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
 from celeriac.plan.brokers import (
     BrokerCapabilities,
@@ -16,9 +17,11 @@ from celeriac.plan.brokers import (
 from celeriac.system.deadlines import DeadlineExceeded, call_with_timeout
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.driver import PROBE_QUEUE, DatabaseDriver, Driver
-from celeriac.transports.generic import summarize_error
 from celeriac.transports.host_clock import ClockOffset, clock_offset
 from celeriac.transports.settings import BrokerSettings
+lazy from celeriac.transports.generic import summarize_error
+
+__dir__ = loaded_names(globals())
 
 PROBE_TIMEOUT_S = 2.0
 

@@ -14,6 +14,7 @@ from celeriac.connections.resp import Argument
 from celeriac.connections.scripts import EncodedScriptKeys, LuaScript
 from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
+from celeriac.lazy_names import loaded_names
 from celeriac.message import wire
 from celeriac.system.clock import Clock
 from celeriac.system.deadlines import discount_own_work
@@ -29,15 +30,17 @@ from celeriac.transports.redis.envelope import (
     encode_kombu_envelope,
 )
 from celeriac.transports.redis.keys import KeyNames
-from celeriac.transports.redis.parking import GATED_SEND, append_gates, encode_parkable_envelope
 from celeriac.transports.redis.scripts import PUSH, SEND
-from celeriac.transports.redis.server import read_server_time
 from celeriac.transports.sending import (
     BlockingQueueFull,
     OutgoingMessage,
     queue_full_error,
     retry_while_queue_full,
 )
+lazy from celeriac.transports.redis.parking import GATED_SEND, append_gates, encode_parkable_envelope
+lazy from celeriac.transports.redis.server import read_server_time
+
+__dir__ = loaded_names(globals())
 
 #: How long the server recognizes a retried send. It covers a long wait in the spool.
 SENDER_KEY_TTL_S = 86_400
