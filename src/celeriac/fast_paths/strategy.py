@@ -6,14 +6,11 @@ is Celery's own code or a copy of it, in the same order.
 """
 
 import logging
-import os
 from collections.abc import Callable
 from typing import Any
 
 from celery import signals
 from celery.app import trace
-from celery.concurrency.solo import TaskPool as SoloPool
-from celery.exceptions import TaskRevokedError
 from celery.worker import state, strategy
 from celery.worker.request import create_request_cls
 from kombu.utils.imports import symbol_by_name
@@ -77,8 +74,6 @@ def build_fast_message_handler(
         trace=tracer,
         app=app,
     )
-    if type(consumer.pool) is SoloPool and not strategy.logger.isEnabledFor(logging.DEBUG):
-        request_class = _build_inline_request_class(request_class, tracer)
 
     def handle_message(message: Any, ack: Any, reject: Any, callbacks: Any) -> bool:
         headers, payload = message.headers, message.payload
@@ -134,25 +129,3 @@ def build_fast_message_handler(
         return True
 
     return handle_message
-
-
-def _build_inline_request_class(request_class: Any, tracer: Any) -> Any:
-    """Return a request class that runs tasks immediately in this thread. Like `solo`, it ignores time limits."""
-    pid = os.getpid()
-
-    class InlineRequest(request_class):
-        def execute_using_pool(self, pool: Any, **_: Any) -> None:
-            task_id = self.id
-            if (self._expires or task_id in state.revoked) and self.revoked():
-                raise TaskRevokedError(task_id)
-            run = (self._type, task_id, self._request_dict, self._body, None, None)
-            pool.on_apply(
-                tracer,
-                run,
-                callback=self.on_success,
-                error_callback=self.on_failure,
-                accept_callback=self.on_accepted,
-                pid=pid,
-            )
-
-    return InlineRequest

@@ -9,6 +9,7 @@ from billiard import common
 from billiard.einfo import ExceptionInfo
 from celery import signals
 from celery.fixups.django import DjangoFixup
+from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
 from kombu.message import Message
 
@@ -156,6 +157,21 @@ def make_shutdown_signal_lock_reentrant() -> None:
     """
     shutting_down: Any = signals.worker_shutting_down
     shutting_down.lock = threading.RLock()
+
+
+class _AlwaysEmptySet(set[str]):
+    @override
+    def add(self, element: str) -> None:
+        pass
+
+
+def stop_remembering_successes() -> None:
+    """Keep Celery from listing the ids of successful tasks, in a process that runs one task at a time.
+
+    It needs them only for `worker_deduplicate_successful_tasks`, and when it cancels tasks that are still active.
+    """
+    worker_state: Any = state
+    worker_state.successful_requests = _AlwaysEmptySet()
 
 
 def snapshot_request_set(requests: Iterable[Any]) -> tuple[Any, ...]:

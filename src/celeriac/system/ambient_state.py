@@ -77,9 +77,11 @@ def _save_directory() -> Restore:
         return lambda: None
 
     def restore() -> None:
-        with suppress(OSError):
+        try:
             if os.getcwd() == directory:  # noqa: PTH109
                 return
+        except OSError:
+            pass  # The task has deleted the one that it changed to.
         with suppress(OSError):
             os.chdir(directory)
 

@@ -6,12 +6,14 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from celery import signals
 from celery.utils.time import utcoffset
 
 from celeriac.app import create_app
 from celeriac.executors.processes.events import QUEUE_BYTES, SlotEventDispatcher, publish_slot_events
 from celeriac.executors.processes.shared_files import SharedQueue
 from celeriac.history.task_events import BATCH_MAX, TaskEventDispatcher
+from celeriac.internals.celery import signal_receivers
 from celeriac.plan import Plan, Queue, Records
 
 
@@ -103,3 +105,13 @@ def test_parent_decodes_events_only_for_an_application_that_overrides_send(
     slot.send("task-started", uuid="a")
     published = [event["uuid"] for batch in worker.publish() for event in batch]
     assert (seen, published) == ((["a"], []) if is_overridden else ([], ["a"]))
+
+
+def test_slot_listens_for_received_tasks_only_while_it_sends_events(worker):
+    slot, _ = worker.start_slots()
+    for is_enabled in (False, True, False):
+        slot.set_task_events(is_enabled=is_enabled)
+        listeners = [
+            getattr(receiver, "__self__", None) for receiver in signal_receivers(signals.task_received)
+        ]
+        assert listeners.count(slot) == is_enabled

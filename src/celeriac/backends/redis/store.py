@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from redis import exceptions
 
 from celeriac.backends.buffer import PendingResultWrite
-from celeriac.backends.order import TaskAttempt
 from celeriac.connections.redis_errors import RedisErrorKind, classify_error, error_message
 from celeriac.connections.redis_expiry import EXPIRY_FUNCTIONS
 from celeriac.connections.redis_scripts import ScriptRunner
@@ -74,18 +72,12 @@ class ResultScriptRunner:
 def write_script_arguments(outcome: PendingResultWrite) -> tuple[bytes, bytes]:
     """Return the two arguments that `write.lua` takes for one result."""
     _, state, payload, run, keep_s = outcome
-    return payload, _encode_metadata(state, run, keep_s, payload.startswith(_JSON_PREFIX))
-
-
-@lru_cache(maxsize=256)
-def _encode_metadata(state: str, run: TaskAttempt, keep_s: float | None, is_json: bool) -> bytes:
-    """Encode the metadata that `write.lua` needs for a result. Most results in a batch have the same."""
     state_bytes = state.encode("utf-8", "surrogateescape")
     line = (run.line or "").encode("utf-8", "surrogateescape")
     numbers = run.generation or 0, run.retries or 0, run.deliveries or 0
-    return b"%d %d %d %d %d %d %b%b" % (
+    return payload, b"%d %d %d %d %d %d %b%b" % (
         round((keep_s or 0) * 1000),
-        is_json,
+        payload.startswith(_JSON_PREFIX),
         *numbers,
         len(state_bytes),
         state_bytes,

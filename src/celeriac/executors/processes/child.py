@@ -26,6 +26,7 @@ from celeriac.executors.processes.slow_tasks import SlowTaskFlusher
 from celeriac.executors.processes.task_socket import Report, TaskSocket
 from celeriac.executors.processes.work import InlineSlotPool
 from celeriac.internals.configuration import write_settings
+from celeriac.internals.worker import stop_remembering_successes
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.waker import EventLoopWaker
@@ -91,6 +92,8 @@ class SlotProcessController:
         self._memory[Field.INITIALIZED] = 1
         # The parent applies this setting, and Celery would warn here that the transport does not support it.
         write_settings(self.app.conf, worker_disable_prefetch=False)
+        if not self.app.conf.worker_deduplicate_successful_tasks:
+            stop_remembering_successes()
         self._build_consumer()
         DESCRIPTORS.fill()
         threading.Thread(target=self._commands.serve, name="celeriac-slot-answers", daemon=True).start()

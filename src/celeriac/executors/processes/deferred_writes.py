@@ -7,7 +7,8 @@ is left in the journal, so that the finished tasks do not run again. It never re
 import pickle
 from contextlib import suppress
 
-from celeriac.backends.buffer import WriteJournal
+from celeriac.backends.buffer import PendingResultWrite, UnwrittenResult, WriteJournal
+from celeriac.backends.order import TaskAttempt
 from celeriac.executors.processes.shared_files import SharedQueue
 
 _JOURNAL_BYTES = 256 * 1024
@@ -25,6 +26,10 @@ class SlotJournal(WriteJournal):
         self.is_complete = True
 
     def add(self, entry: object) -> None:
+        if type(entry) is UnwrittenResult:
+            # Pickle imports each class or function that it meets, which takes longer than writing all the fields.
+            place, (task_id, state, payload, run, keep_s) = entry
+            entry = place, task_id, state, payload, tuple(run), keep_s
         # Keep nothing after a gap. A stored success without its follow-up can make Celery skip the redelivered task.
         try:
             if self.is_complete and not self._writes.put(pickle.dumps(entry, pickle.HIGHEST_PROTOCOL)):
@@ -47,7 +52,7 @@ class SlotJournal(WriteJournal):
 
     def take_writes(self) -> list[object]:
         """Remove and return the entries of the writes, oldest first."""
-        return [pickle.loads(entry) for entry in self._writes.take_all()]  # noqa: S301 - written by the slot
+        return list(map(_restore_entry, self._writes.take_all()))
 
     def take_failures(self) -> dict[int, object]:
         """Remove and return the outcomes of `add_failure`, by their offers."""
@@ -60,3 +65,11 @@ class SlotJournal(WriteJournal):
     def close(self) -> None:
         self._writes.close()
         self._failures.close()
+
+
+def _restore_entry(pickled: bytes) -> object:
+    entry = pickle.loads(pickled)  # noqa: S301 - written by the slot
+    if type(entry) is not tuple:
+        return entry
+    place, task_id, state, payload, run, keep_s = entry
+    return UnwrittenResult(place, PendingResultWrite(task_id, state, payload, TaskAttempt(*run), keep_s))

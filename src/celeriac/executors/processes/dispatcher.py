@@ -33,6 +33,8 @@ STALLED_S = 0.25
 _UNANSWERED_S = 0.05
 #: Nothing is batched for this long after a slot has had to wait for the broker.
 _UNBATCHED_S = 0.1
+#: While messages keep arriving, the pool is told this often to go on watching. Each time costs two system calls.
+_RENEW_WATCH_S = 0.1
 #: How long a stopping worker waits for a server, if it holds more finished tasks than prefork could.
 _LAST_ACKS_S = 20.0
 
@@ -74,6 +76,7 @@ class Dispatcher:
         self._multiplier, self._may_read_ahead = 1, True
         #: Whether messages have had to wait, and no task has been quick since.
         self._is_slow = False
+        self._watched_at = -math.inf
         self._receipt_at, self._gives_up_at = -math.inf, math.inf
         self._lowest_urgency, self._is_unsorted = math.inf, False
 
@@ -157,7 +160,9 @@ class Dispatcher:
         if self._offers.free and not ISOLATION_LOCK.flag[0]:
             self._lowest_urgency = math.inf
         else:
-            self._start_watching()
+            if delivery.received_at - self._watched_at > _RENEW_WATCH_S:
+                self._watched_at = delivery.received_at
+                self._start_watching()
             if message.channel.read_ahead_count:
                 self._note_urgency(message.channel.urgency(message))
         self._offers.append(delivery)
@@ -169,6 +174,7 @@ class Dispatcher:
         elif urgency > self._lowest_urgency and not self._is_unsorted:
             self._is_unsorted = True
             self._consumer.hub.call_later(0, self._sort)
+            self._start_watching()
 
     def _sort(self) -> None:
         self._is_unsorted = False
