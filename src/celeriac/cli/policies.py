@@ -6,11 +6,19 @@ import msgspec
 lazy from celery import Celery
 
 from celeriac.cli.output import echo, print_table
-from celeriac.plan import Plan
+from celeriac.plan import Plan, Policy, pool_with_profile_defaults
+from celeriac.plan.executors import TIME_LIMITS
 from celeriac.plan.inheritance import Combination, parts_of
 from celeriac.plan.schema import format_toml_value
 from celeriac.plan.tables.partial import written_settings
+from celeriac.plan.time_limits import time_limit_from_setting
+lazy from celeriac.executors.time_limits import may_task_be_routed_to_queues
+lazy from celeriac.protocols import BoundTask
+lazy from celeriac.tasks.declarations import statements_in_code
 lazy from celeriac.tasks.policy import combine_with_plan
+
+#: The app's settings that apply to a task whose policy lacks these.
+_APP_SETTINGS = {"priority": "task_default_priority", "results.ignore": "task_ignore_result"}
 
 
 class Setting(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -21,24 +29,59 @@ class Setting(msgspec.Struct, frozen=True, omit_defaults=True):
         value: Its value as a plan file writes it.
         entry: The `[tasks]` entry that it comes from, or None for code.
         base: The base class that it comes from, if any.
+        default: The pool or the app's setting that it comes from, if any.
     """
 
     name: str
     value: str
     entry: str | None
     base: str | None = None
+    default: str | None = None
 
 
 def read_settings(plan: Plan, app: Celery | None) -> dict[str, tuple[Setting, ...]]:
     """Return the settings of each task that has any. An entry that applies to no known task is listed itself."""
-    combined = {}
+    settings = {}
     if app is not None:
         names = sorted(name for name in app.tasks if not name.startswith("celery."))
-        combined = {name: combine_with_plan(app, app.tasks[name]) for name in names}
-    applied = {entry for name in combined for entry in plan.entries.matching(name)}
-    combined |= {entry: plan.entries.combine(entry) for entry in plan.tasks if entry not in applied}
-    settings = {name: tuple(_settings_of(combination)) for name, combination in combined.items()}
+        settings = {name: _settings_of_task(plan, app, app.tasks[name]) for name in names}
+    applied = {entry for name in settings for entry in plan.entries.matching(name)}
+    for entry in plan.tasks:
+        if entry not in applied:
+            settings[entry] = tuple(_settings_of(plan.entries.combine(entry)))
     return {name: found for name, found in settings.items() if found}
+
+
+def _settings_of_task(plan: Plan, app: Celery, task: BoundTask) -> tuple[Setting, ...]:
+    """Return a task's policy, and then what Celery's task options, the pools and the app add to it."""
+    found = {each.name: each for each in _settings_of(combine_with_plan(app, task))}
+    for statement in reversed(statements_in_code(task)):
+        if statement.are_options:
+            # `max_retries` alone does not enable automatic retries.
+            options = {
+                name: value
+                for name, value in statement.settings.items()
+                if value is not None and name != "retry"
+            }
+            origins = dict.fromkeys([*options, "results.ignore"], statement)
+            for each in _settings_of(Combination(Policy(**options), origins)):
+                found.setdefault(each.name, each)
+    defaults = [each for each in _list_defaults(plan, app, task) if each.name not in found]
+    return (*found.values(), *dict.fromkeys(defaults))
+
+
+def _list_defaults(plan: Plan, app: Celery, task: BoundTask) -> Iterator[Setting]:
+    for pool_name, pool in plan.pools.items():
+        if not may_task_be_routed_to_queues(app, task, pool.queues):
+            continue
+        for name in TIME_LIMITS:
+            if limit := getattr(pool_with_profile_defaults(pool), name):
+                yield Setting(name, format_toml_value(limit), None, default=f"[pools.{pool_name}]")
+            elif limit := time_limit_from_setting(app.conf[f"task_{name}"]):
+                yield Setting(name, format_toml_value(limit), None, default=f"the app's task_{name}")
+    for name, setting in _APP_SETTINGS.items():
+        if value := app.conf[setting]:
+            yield Setting(name, format_toml_value(value), None, default=f"the app's {setting}")
 
 
 def _settings_of(combination: Combination) -> Iterator[Setting]:
@@ -66,6 +109,8 @@ def print_settings(settings: Mapping[str, tuple[Setting, ...]]) -> None:
 
 
 def _describe_origin(setting: Setting) -> str:
+    if setting.default is not None:
+        return setting.default
     if setting.base is not None:
         return f"the base class {setting.base}"
     return "the code" if setting.entry is None else f'[tasks."{setting.entry}"]'
