@@ -30,14 +30,18 @@ __dir__ = loaded_names(globals())
 
 #: How long a process that is not sending a task waits for each server.
 _TIMEOUT_S = 3.0
-#: How long a sender assumes that its broker is still open. `celeriac move` waits for this after closing one.
-OPEN_FOR_S = 2.0
-#: The same after an outage, and on RabbitMQ and SQS, where asking takes a connection or counts against a quota.
+_OPEN_FOR_S = 2.0
+#: After an outage, and on RabbitMQ and SQS, where asking takes a connection or counts against a quota.
 _OPEN_FOR_LONG_S = 60.0
 
 
+def assumed_open_s(broker: str) -> float:
+    """Return how long a sender assumes that its broker is open. `celeriac move` waits for this after closing one."""
+    return _OPEN_FOR_S if capabilities_of(broker).has_view else _OPEN_FOR_LONG_S
+
+
 def _seconds_until_next_look(plan: Plan, *, has_responded: bool = True) -> float:
-    return OPEN_FOR_S if has_responded and capabilities_of(plan.broker).has_view else _OPEN_FOR_LONG_S
+    return assumed_open_s(plan.broker) if has_responded else _OPEN_FOR_LONG_S
 
 
 class ProcessChecks:
