@@ -18,6 +18,7 @@ from redis import Redis
 
 from celeriac import Policy
 from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_servers
+from celeriac.app.checks.startup import require_deployment_for_action
 from celeriac.app.deployment import coordination_claim
 from celeriac.app.deployment.store_locations import record_stores
 from celeriac.control.policies.pausing import pause
@@ -471,6 +472,22 @@ def staging_inherits_state(world):
         world.start("worker", **staging)
     move_between_brokers(production.celeriac.plan, world.redis(1), world.redis(2))
     world.start("worker", **staging)
+
+
+@set_up
+def staging_inherits_only_the_records(world):
+    state = world.postgres()
+    for environment in (None, "production"):
+        world.deploy(state=state, coordination=world.redis(1), environment=environment)
+    own = {"broker": world.redis(2), "coordination": world.redis(2), "host": "staging"}
+    app = world.start(state=state, environment="staging", **own)
+    assert_forecast(app, "APP-902")
+    with refused("APP-902"):
+        require_deployment_for_action(app.celeriac.plan, ("state",))
+    with refused("APP-902"):
+        world.start("recorder", state=state, environment="staging", **own)
+    forget_former_stores(app.celeriac.plan)
+    world.start("recorder", state=state, environment="staging", **own)
 
 
 @set_up

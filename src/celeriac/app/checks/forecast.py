@@ -8,7 +8,7 @@ from celery import Celery
 from celeriac.app.checks.local_files import find_stores_on_erased_disk, find_unnamed_coordination_store
 from celeriac.app.checks.startup import Start, find_misplaced_stores, find_unsafe_servers
 from celeriac.app.deployment.broker_notes import TIMEOUT_S
-from celeriac.app.deployment.coordination_claim import CoordinationClaim
+from celeriac.app.deployment.coordination_claim import CoordinationClaim, RecordsClaim
 from celeriac.app.deployment.queue_owners import QueueOwners
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
 from celeriac.errors import PlanError, Severity, StartRefused
@@ -63,9 +63,12 @@ def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
             yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
     consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
     claim = CoordinationClaim(plan)
-    for rival in (QueueOwners(plan, consumed).find_rival(), claim.find_rival() or claim.find_absent_owner()):
-        if rival is not None:
-            yield _as_problem(rival)
+    rivals = (
+        QueueOwners(plan, consumed).find_rival(),
+        claim.find_rival() or claim.find_absent_owner(),
+        RecordsClaim(plan).find_absent_owner(),
+    )
+    yield from map(_as_problem, filter(None, rivals))
 
 
 def _as_problem(error: StartRefused, severity: Severity = "error") -> PlanError:

@@ -13,13 +13,14 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import override
 
 import msgspec
 
 from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes, note_name
 from celeriac.app.deployment.releases import sqlite_file
 from celeriac.app.deployment.store_identity import refuses_connections
-from celeriac.app.deployment.store_locations import recorded_url
+from celeriac.app.deployment.store_locations import recorded_url, with_coordination
 from celeriac.app.deployment.store_record import without_user
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.coordination import ABSENT, Coordination, open_coordination, tables_exist
@@ -175,10 +176,11 @@ class CoordinationClaim:
             BrokerNotes(target, self._timeout_s).write({self._note: noted})
 
     def forget_owner(self) -> None:
-        """Let the next worker of any broker have the store, once no workers are running. Its errors propagate."""
-        if self._read_owner() is not None:
-            with closing(open_coordination(self._plan.coordination, self._plan.folder)) as store:
-                delete_document(store, self._owner_key)
+        """Let any deployment have the store and the records, once no workers are running. Their errors propagate."""
+        for claim in (self, RecordsClaim(self._plan, self._timeout_s)):
+            if claim._read_owner() is not None:
+                with closing(open_coordination(claim._plan.coordination, claim._plan.folder)) as store:
+                    delete_document(store, claim._owner_key)
 
     def forget_broker(self) -> None:
         """Delete the id of a broker that has been closed, so that its next deployment is a new one."""
@@ -236,23 +238,29 @@ class CoordinationClaim:
                     delete_document(store, self._key)
                 return
         self.notes = {self._note: own}
+        self._replace_owner(store, owner, own)
+
+    def _replace_owner(self, store: Coordination, owner: _Owner | None, broker: str) -> None:
         plan = self._plan
         latest = _Owner(
-            own, recorded_url(plan.broker), self._broker_place, self._store_place, plan.environment
+            broker, recorded_url(plan.broker), self._broker_place, self._store_place, plan.environment
         )
         if latest != owner:
             with deadline(self._timeout_s):
                 overwrite_document(store, self._owner_key, msgspec.json.encode(latest))
 
+    def _has_other_broker(self, owner: _Owner, noted: str) -> bool:
+        """Return whether an owner has used this store, and not a copy of it, with another broker."""
+        is_same_store = bool(owner.store_place) and owner.store_place == self._store_place
+        has_same_id = bool(noted) and owner.broker == noted
+        is_same_address = without_user(owner.broker_url) == without_user(recorded_url(self._plan.broker))
+        # Brokers that differ only by a prefix have one address, but different places.
+        is_same_place = is_same_address and owner.broker_place == self._broker_place
+        return is_same_store and not (has_same_id or is_same_place)
+
     def _judge_owner(self, owner: _Owner, noted: str) -> OtherStore | None:
         plan = self._plan
-        is_same_store = bool(owner.store_place) and owner.store_place == self._store_place
-        is_same_address = without_user(owner.broker_url) == without_user(recorded_url(plan.broker))
-        # Brokers that differ only by a prefix have one address, but different places.
-        is_same_broker = owner.broker == noted or (
-            is_same_address and owner.broker_place == self._broker_place
-        )
-        if is_same_broker or not is_same_store:
+        if not self._has_other_broker(owner, noted):
             return None
         if owner.environment != plan.environment:
             return _shared_store_error(plan, is_running=False)
@@ -314,6 +322,39 @@ class CoordinationClaim:
         plan = self._plan
         url = without_user(recorded_url(make_sqlite_url_absolute(plan.broker, plan.folder)))
         return short_sha256_digest(url + broker_prefix_of(plan))[:12]
+
+
+class RecordsClaim(CoordinationClaim):
+    """Keeps an environment from replaying another's dead letters. Recorders note the owner, and nothing is renewed."""
+
+    def __init__(self, plan: Plan, timeout_s: float = TIMEOUT_S) -> None:
+        super().__init__(with_coordination(plan, plan.state), timeout_s)
+        self._owner_key = f"{plan.name[:100]}:recorder"
+
+    @override
+    def acquire(self) -> None:
+        """Note a starting recorder's deployment as the owner, or raise `OtherStore`."""
+        plan = self._plan
+        if self._file is not None or not _has_one_broker(plan) or (noted := self._read_id()) is None:
+            return
+        owner = self._read_owner()
+        if owner is not None and (error := self._judge_owner(owner, noted)):
+            raise error
+        with suppress(CeleriacError), closing(open_coordination(plan.state, plan.folder)) as store:
+            self._replace_owner(store, owner, noted)
+
+    @override
+    def _judge_owner(self, owner: _Owner, noted: str) -> OtherStore | None:
+        if owner.environment == self._plan.environment or not self._has_other_broker(owner, noted):
+            return None
+        return OtherStore(
+            "APP-902",
+            "these are the records of another environment, which has another broker. Each deployment would list and "
+            "replay the other's dead letters.",
+            at=f"[celeriac].state, {redacted_url(self._plan.state)}",
+            fix='give this environment its own, such as state = "postgresql://…?schema=staging". If it replaces the '
+            "other one, run `celeriac move --forget`",
+        )
 
 
 def is_store_inside_broker(plan: Plan) -> bool:
