@@ -141,9 +141,7 @@ def test_progress_of_a_call_is_exact_after_every_child(shop, load):
 def test_progress_of_a_loop_is_not_called_exact(shop, load):
     @shop.task
     def job():
-        celeriac.for_each(
-            "all", [1, 2, 3], lambda rows: celeriac.call("rows", group(map(load.s, rows))), batch=2
-        )
+        celeriac.for_each("all", [1, 2, 3], lambda rows: group(map(load.s, rows)), batch=2)
 
     result = job.delay()
     shop.deliver()

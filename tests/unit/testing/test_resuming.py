@@ -62,6 +62,7 @@ def test_body_that_runs_again_after_its_wait_is_shown(harness):
             if uses_step:
                 celeriac.step("credit", credited.append, customer)
             else:
+                celeriac.step("check", int)
                 credited.append(customer)
             celeriac.call("thank", thank.s())
 

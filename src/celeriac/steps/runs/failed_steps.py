@@ -121,6 +121,8 @@ class FailureLedger:
                     within=step.within,
                     output=step.output,
                     inside=tuple(scope.name for scope in scopes),
+                    release=step.release,
+                    place=step.place,
                 )
                 self._journal.note(entry)
             if entry.finished_at is not None:

@@ -84,6 +84,13 @@ def time_limits_of(run: TaskRun) -> tuple[float | None, float | None]:
     return soft_s, hard_s
 
 
+def is_main_caller(run: TaskRun) -> bool:
+    """Return whether the caller is the task's own coroutine or thread."""
+    if asyncio._get_running_loop() is not None:
+        return asyncio.current_task() is run.main_task
+    return run.task.request is run.request
+
+
 def output_of(run: TaskRun) -> OutputLedger:
     """Return the ledger that a run's steps share with its stream. Either can begin first."""
     with _creating:

@@ -1,10 +1,13 @@
 """Detects open database transactions, whose rollback would undo work that a checkpoint has recorded as done."""
 
+import inspect
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, lru_cache, partial
+from types import BuiltinMethodType, FunctionType, MethodType
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -13,7 +16,7 @@ lazy from sqlalchemy.orm import Session
 
 from celeriac.lazy_names import loaded_names
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK
-from celeriac.steps.runs.scopes import SCOPE, Scope
+from celeriac.steps.runs.scopes import SCOPE, Mode, Scope
 from celeriac.system.imports import when_imported
 lazy from celeriac.connections.sql import is_own_connection
 lazy from celeriac.internals.sqlalchemy import is_autocommit
@@ -28,6 +31,66 @@ _WRITE = re.compile(
     r"|WITH\b.*[()]\s*(?:INSERT|UPDATE|DELETE|MERGE))\b",
     re.IGNORECASE | re.DOTALL,
 )
+
+#: The packages whose connections show whether they are in a transaction.
+_DRIVERS = frozenset({"sqlite3", "aiosqlite", "psycopg", "psycopg2", "asyncpg"})
+#: The statuses of libpq for an idle connection in a transaction.
+_IN_TRANSACTION, _IN_FAILED_TRANSACTION = 2, 3
+_HAS_WRITTEN = "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"
+
+
+async def has_uncommitted_connection(mode: Mode, body: object) -> bool:
+    """Return whether a function has been handed a driver's connection or cursor with uncommitted changes."""
+    for value in _values_handed_to(body):
+        if (driver := _driver_of(type(value))) is not None:
+            # A closed connection raises, and has no transaction. So does an object that is no connection.
+            with suppress(Exception):
+                if await _is_uncommitted(mode, driver, getattr(value, "connection", value)):
+                    return True
+    return False
+
+
+def _values_handed_to(function: object) -> Iterator[object]:
+    """Yield a function's bound arguments, its `self` and the variables of its closure."""
+    if type(function) is partial:
+        yield from (*function.args, *function.keywords.values())
+        yield from _values_handed_to(function.func)
+    elif type(function) is MethodType or type(function) is BuiltinMethodType:
+        yield function.__self__
+    elif type(function) is FunctionType:
+        yield from _values_handed_to(vars(function).get("__wrapped__"))
+        for cell in function.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                yield cell.cell_contents
+
+
+@lru_cache(maxsize=1024)
+def _driver_of(kind: type) -> str | None:
+    packages = (str(base.__module__).partition(".")[0] for base in kind.__mro__)
+    return next((package for package in packages if package in _DRIVERS), None)
+
+
+async def _is_uncommitted(mode: Mode, driver: str, connection: Any) -> bool:
+    if driver == "asyncpg":
+        return bool(connection.is_in_transaction())
+    if driver in ("sqlite3", "aiosqlite"):
+        # With `autocommit=False`, every commit begins the next transaction.
+        return bool(connection.in_transaction) and getattr(connection, "autocommit", None) is not False
+    status = connection.info.transaction_status
+    if status != _IN_TRANSACTION:
+        return bool(status == _IN_FAILED_TRANSACTION)
+    # psycopg begins a transaction at the first query, so one that has only read does not count.
+    cursor = connection.cursor()
+    try:
+        if not inspect.iscoroutinefunction(cursor.execute):
+            await mode.request(partial(cursor.execute, _HAS_WRITTEN))
+        elif mode.is_async:
+            await cursor.execute(_HAS_WRITTEN)
+    except (
+        Exception
+    ):  # The server lacks the function, or the connection is lost. Either ends the transaction.
+        return True
+    return bool(cursor.rowcount)
 
 
 class SqlAlchemyWork:
