@@ -42,7 +42,8 @@ _HAS_WRITTEN = "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"
 async def has_uncommitted_connection(mode: Mode, body: object) -> bool:
     """Return whether a function has been handed a driver's connection or cursor with uncommitted changes."""
     for value in _values_handed_to(body):
-        if (driver := _driver_of(type(value))) is not None:
+        kind: type = type(value)
+        if (driver := _driver_of(kind)) is not None:
             # A closed connection raises, and has no transaction. So does an object that is no connection.
             with suppress(Exception):
                 if await _is_uncommitted(mode, driver, getattr(value, "connection", value)):
