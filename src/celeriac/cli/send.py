@@ -1,6 +1,5 @@
 """`celeriac send`: send one task and wait for its result if asked, or send a file of calls."""
 
-import json
 import re
 import sys
 import time
@@ -28,6 +27,7 @@ lazy from celeriac.cli.send_file import print_calls, read_calls, send_calls
 lazy from celeriac.control.actions.submitting import TaskCall, app_task_names, submit
 lazy from celeriac.control.deadletters.service import DeadLetterService
 lazy from celeriac.control.explaining.why import explain
+lazy from celeriac.message.limits import parse_json
 lazy from celeriac.plan import Plan
 lazy from celeriac.plan.report import closest_match, truncate_text
 lazy from celeriac.records import LetterFilter
@@ -180,10 +180,10 @@ def send_command(
 
 
 def parse_json_or_text(text: str) -> Any:
-    """Parse the text as JSON, or return it unchanged if it is not JSON."""
+    """Parse the text as JSON, or return it unchanged if it is not JSON. Raises `SendingError` if it is too deep."""
     try:
-        return json.loads(text.removeprefix("\ufeff"))
-    except ValueError, RecursionError:
+        return parse_json(text.removeprefix("\ufeff"))
+    except ValueError:
         return text
 
 

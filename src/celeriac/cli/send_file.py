@@ -12,8 +12,9 @@ from celeriac import redaction
 from celeriac.cli.call_files import MAX_FILE_BYTES, SPLIT_FIX, CallFile, Record
 from celeriac.cli.output import echo, echo_unredacted, print_json, progress_reporter
 from celeriac.control.actions.submitting import BATCH_SIZE, TaskCall, submit_many
-from celeriac.errors import CeleriacError, CommandError, SuperviseError
+from celeriac.errors import CeleriacError, CommandError, SendingError, SuperviseError
 from celeriac.internals.sending import describe_argument_mismatch
+from celeriac.publish.rehearsal import Rehearsal
 from celeriac.units import format_count
 lazy from celeriac.cli.parameters import TaskParameters
 lazy from celeriac.plan import Plan
@@ -46,6 +47,7 @@ def read_calls(
 
     Raises:
         CommandError: If the file is malformed, or the task does not take the arguments of a record.
+        SendingError: If a record is too large or too deep.
     """
     name, records = None, [Record(1, [], {})]
     if source is not None:
@@ -73,6 +75,7 @@ def read_calls(
                 "UP-025", "the file does not fit in memory, so nothing was sent", at=name, fix=SPLIT_FIX
             )
     task = app.tasks.get(shared.task)
+    rehearsal = Rehearsal(app, shared.task)
     calls = []
     for line, args, kwargs in records:
         call = shared._replace(args=[*shared.args, *args], kwargs={**shared.kwargs, **kwargs})
@@ -88,8 +91,14 @@ def read_calls(
                 known=parameters.named,
                 fix="see the task's signature; --ignore NAME skips a key, and --as NAME passes each record whole",
             )
-        if line >= (start_line or 1):
-            calls.append(NumberedCall(line, call))
+        if line < (start_line or 1):
+            continue
+        try:
+            rehearsal.require_sendable(call.args, call.kwargs)
+        except SendingError as error:
+            error.at = name and f"{name}:{line}"
+            raise
+        calls.append(NumberedCall(line, call))
     if not calls:
         raise CommandError(
             "UP-025", f"the file has no calls from line {start_line} on", at=name, fix="lower --start-line"

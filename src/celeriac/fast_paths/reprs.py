@@ -58,20 +58,17 @@ def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: 
         raise _NeedsStockSaferepr
     parents += (id(value),)
     parts = []
-    for item in value:
-        if kind is not dict:
-            part = (
-                str(item)
-                if type(item) in _SCALARS
-                else _repr_within_length_limit(item, max_chars, levels - 1, parents)
-            )
-        elif type(item) is str:
-            part = (
-                f"{_repr_within_length_limit(item, max_chars, 0, ())}: "
-                f"{_repr_within_length_limit(value[item], max_chars, levels - 1, parents)}"
-            )
-        else:
-            raise _NeedsStockSaferepr
+    for key in value:
+        item = value[key] if kind is dict else key
+        part = (
+            str(item)
+            if type(item) in _SCALARS
+            else _repr_within_length_limit(item, max_chars, levels - 1, parents)
+        )
+        if kind is dict:
+            if type(key) is not str or len(key) >= max_chars:
+                raise _NeedsStockSaferepr
+            part = "'" + key.replace("'", "\\'") + "': " + part
         max_chars -= len(part)
         if max_chars <= 0:
             raise _NeedsStockSaferepr
@@ -92,12 +89,11 @@ def wrap_message_factory_with_fast_reprs(
     def create_message_with_reprs(
         task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
     ) -> Any:
-        max_levels = levels()
         if options.get("argsrepr") is None:
-            options["argsrepr"] = fast_saferepr(args or (), amqp.argsrepr_maxsize, max_levels)
+            options["argsrepr"] = fast_saferepr(args or (), amqp.argsrepr_maxsize, levels())
         if options.get("kwargsrepr") is None:
             options["kwargsrepr"] = (
-                fast_saferepr(kwargs, amqp.kwargsrepr_maxsize, max_levels) if kwargs else "{}"
+                fast_saferepr(kwargs, amqp.kwargsrepr_maxsize, levels()) if kwargs else "{}"
             )
         if options.get("origin") is None:
             pid = os.getpid()

@@ -1,7 +1,8 @@
 """A fast path for simple task calls.
 
 It is a copy of `Task.apply_async` and `Celery.send_task` that supports only common options. It performs the same steps
-in the same order, sends the same signals and produces the same message.
+in the same order, sends the same signals and produces the same message. A plain call reuses the message
+that `publish.prepared` keeps for its task.
 """
 
 import os
@@ -20,6 +21,7 @@ from celeriac.internals.sending import PreparedSendTask, check_arguments
 COPIED = {
     "celery.app.task:Task.apply_async": ("03a573f641d6",),
     "celery.app.base:Celery.send_task": ("c7078d30eb6d",),
+    "celery.app.amqp:AMQP.as_task_v2": ("fbc107f87c62",),
 }
 
 #: The options that the fast path supports.
@@ -30,6 +32,8 @@ _OPTIONS = frozenset(
         "retry_policy", "root_id", "routing_key", "serializer", "soft_time_limit", "time_limit",
     }
 )  # fmt: skip
+#: The options of a call that can use a prepared message.
+_PREPARED_OPTIONS = frozenset({"queue", "priority"})
 #: Monitoring agents such as Sentry and New Relic patch these methods, before or after this module is imported.
 _STOCK_APPLY_ASYNC, _STOCK_SEND_TASK = celery.Task.apply_async, celery.Celery.send_task
 _BYPASSED_APP_MEMBERS = (
@@ -51,8 +55,9 @@ def _fast_uuid4() -> str:
 class FastTaskSender:
     """The fast path for sending an app's tasks."""
 
-    def __init__(self, app: Any) -> None:
+    def __init__(self, app: Any, prepared: Any) -> None:
         self._app = app
+        self._prepared = prepared
         self._amqp = app.amqp
         self._is_eager = FastSettingReader(app, "task_always_eager")
         self._sends_events = FastSettingReader(app, "task_send_sent_event")
@@ -79,7 +84,7 @@ class FastTaskSender:
             and not self._is_eager()
         )
 
-    def send(
+    def send(  # noqa: PLR0915 - it follows Celery's steps
         self,
         task: Any,
         args: Any,
@@ -92,6 +97,8 @@ class FastTaskSender:
     ) -> Any:
         """Send a task and return its `AsyncResult`. `links` contains the callbacks and the errbacks."""
         app, amqp, name = self._app, self._amqp, task.name
+        callbacks, errbacks = links
+        has_options = task_id or callbacks or errbacks or not options.keys() <= _PREPARED_OPTIONS
         args, kwargs, shadow, options = _check_and_prepare_call(task, args, kwargs, shadow, options)
         pop_option = options.pop
         ignore_result = pop_option("ignore_result", task.ignore_result)
@@ -113,41 +120,45 @@ class FastTaskSender:
             parent_id = parent_id or parent.request.id
             if app.conf.task_inherit_parent_priority:
                 options.setdefault("priority", parent.request.delivery_info.get("priority"))
-        callbacks, errbacks = links
-        message = amqp.create_task_message(
-            task_id, name, args, kwargs, None, None, group_id, group_index, None, retries, chord,
-            callbacks and maybe_list(callbacks), errbacks and maybe_list(errbacks),
-            reply_to or app.thread_oid, time_limit, soft_time_limit,
-            self._sends_events(), root_id, parent_id, shadow, chain,
-            ignore_result=ignore_result, replaced_task_nesting=0, **options,
-        )  # fmt: skip
-        self._publish(name, task_id, message, producer, ignore_result, options)
+        reply_to = reply_to or app.thread_oid
+        sends_event = self._sends_events()
+        prepared = self._prepared
+        args = args or ()
+        kwargs = kwargs or {}
+        is_plain = not (has_options or shadow or sends_event) and prepared.can_take(producer, args, kwargs)
+        settings = (ignore_result, time_limit, soft_time_limit)
+        draft = None
+        if is_plain:
+            ids = {"id": task_id, "root_id": root_id or task_id, "parent_id": parent_id}
+            draft = prepared.fill(name, ids, reply_to, args, kwargs, options, settings)
+        if draft is None:
+            message = amqp.create_task_message(
+                task_id, name, args, kwargs, None, None, group_id, group_index, None, retries, chord,
+                callbacks and maybe_list(callbacks), errbacks and maybe_list(errbacks),
+                reply_to, time_limit, soft_time_limit, sends_event, root_id, parent_id, shadow, chain,
+                ignore_result=ignore_result, replaced_task_nesting=0, **options,
+            )  # fmt: skip
+        publisher = self._acquire_producer() if producer is None else producer
+        try:
+            if not ignore_result:
+                app.backend.on_task_call(publisher, task_id)
+            if draft is not None:
+                publisher.publish_draft(draft)
+            else:
+                if is_plain:
+                    prepared.remember(publisher, name, message, options, settings)
+                amqp.send_task_message(publisher, name, message, **options)
+        except Exception:
+            with publisher.connection._reraise_as_library_errors():
+                raise
+        finally:
+            if producer is None:
+                publisher.__exit__(None, None, None)
         result = task.AsyncResult(task_id)
         result.ignored = ignore_result
         if add_to_parent and parent:
             parent.add_trail(result)
         return result
-
-    def _publish(
-        self,
-        name: str,
-        task_id: str,
-        message: Any,
-        caller_producer: Any,
-        ignore_result: bool,
-        options: dict[str, Any],
-    ) -> None:
-        producer = self._acquire_producer() if caller_producer is None else caller_producer
-        try:
-            if not ignore_result:
-                self._app.backend.on_task_call(producer, task_id)
-            self._amqp.send_task_message(producer, name, message, **options)
-        except Exception:
-            with producer.connection._reraise_as_library_errors():
-                raise
-        finally:
-            if caller_producer is None:
-                producer.__exit__(None, None, None)
 
     def _acquire_producer(self) -> Any:
         try:

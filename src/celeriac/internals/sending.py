@@ -13,6 +13,7 @@ from kombu.entity import Queue
 from celeriac.fast_paths.reprs import wrap_message_factory_with_fast_reprs
 from celeriac.internals.celery import MAP_TASKS
 from celeriac.internals.configuration import FastSettingReader
+from celeriac.internals.kombu import is_wrapped
 
 #: True while Celery is publishing a finished task's callbacks, which it retries itself.
 _IS_PUBLISHING_CALLBACKS: ContextVar[bool] = stock_amqp._callback_publish_retry
@@ -45,6 +46,9 @@ def use_plan_router(amqp: Any) -> None:
 class AMQP(stock_amqp.AMQP):
     """Celery's `AMQP` class, with public access to its private members."""
 
+    #: The result of `fast_message_factory`, if that builds exactly Celery's messages of protocol 2.
+    stock_message_factory: Callable[..., Any] | None = None
+
     @override
     def flush_routes(self) -> None:
         """Read `task_routes` again. The plan's router comes after them."""
@@ -73,9 +77,13 @@ class AMQP(stock_amqp.AMQP):
         """Return a faster equivalent of `create` if it is Celery's own `as_task_v2`, and otherwise `create`."""
         if create != self.as_task_v2:
             return create
-        return wrap_message_factory_with_fast_reprs(
+        factory = wrap_message_factory_with_fast_reprs(
             create, FastSettingReader(self.app, "task_repr_maxlevels")
         )
+        is_celerys = getattr(create, "__func__", None) is stock_amqp.AMQP.as_task_v2
+        if is_celerys and not is_wrapped(stock_amqp.AMQP, "as_task_v2"):
+            self.stock_message_factory = factory
+        return factory
 
 
 def describe_argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

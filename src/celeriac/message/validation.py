@@ -22,7 +22,9 @@ from kombu import compression
 from kombu.exceptions import DecodeError
 lazy from kombu.asynchronous.timer import to_timestamp
 
+from celeriac.errors import SendingError
 from celeriac.lazy_names import loaded_names
+from celeriac.message.limits import MAX_DEPTH, require_within_limits
 from celeriac.message.stubs import STUB_CALLBACKS
 from celeriac.message.wire import PREFIXES
 
@@ -32,13 +34,10 @@ __dir__ = loaded_names(globals())
 _MAX_NAME_CHARS = 1024
 #: The largest body that is read without its serializer.
 _MAX_PLAIN_BYTES = 1024 * 1024
-#: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
-_MAX_NESTING = 400
 #: In a longer body, brackets are searched one by one, because `find` skips text 50 times as fast as `count`.
 _COUNTED_BYTES = 8192
 
 _LIST = (list, tuple)
-_CONTAINERS = (dict, list, tuple)
 _NO_LIMITS = [None, None]
 _NO_CANVAS = dict.fromkeys(("callbacks", "errbacks", "chain", "chord"))
 _TEXT = frozenset({str})
@@ -260,33 +259,23 @@ def _is_signature(value: Any) -> bool:
 def check_nesting_depth(body: object, payload: Any) -> None:
     """Raise `MalformedTask` if a payload, whose serialized form is `body`, is nested too deeply."""
     if isinstance(body, bytes | str) and (
-        len(body) <= _MAX_NESTING or _has_too_few_brackets_to_nest_deeply(body)
+        len(body) <= MAX_DEPTH or _has_too_few_brackets_to_nest_deeply(body)
     ):
         return
-    level = [payload]
-    depth = 0
-    while level:
-        depth += 1
-        if depth > _MAX_NESTING:
-            raise MalformedTask(f"the body nests more than {_MAX_NESTING} levels")
-        # A pickle can refer to one container many times, which would multiply the size of each level.
-        next_level = {}
-        for value in level:
-            members = value.values() if isinstance(value, dict) else value
-            for member in members:
-                if isinstance(member, _CONTAINERS):
-                    next_level[id(member)] = member
-        level = list(next_level.values())
+    try:
+        require_within_limits(payload, "the body", max_bytes=None)
+    except SendingError:
+        raise MalformedTask(f"the body nests more than {MAX_DEPTH} levels") from None
 
 
 def _has_too_few_brackets_to_nest_deeply(body: Any) -> bool:
     """Return whether a body has too few brackets to nest deeply."""
     brackets = ("[", "{") if isinstance(body, str) else (b"[", b"{")
     if len(body) <= _COUNTED_BYTES:
-        return bool(sum(map(body.count, brackets)) <= _MAX_NESTING)
+        return bool(sum(map(body.count, brackets)) <= MAX_DEPTH)
     for bracket in brackets:
         index = -1
-        for _ in range(_MAX_NESTING // 2 + 1):
+        for _ in range(MAX_DEPTH // 2 + 1):
             index = body.find(bracket, index + 1)
             if index < 0:
                 break

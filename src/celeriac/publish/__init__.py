@@ -7,8 +7,7 @@ plan's deadline is spooled, or `NotSent` is raised.
 Alternatives that were rejected:
 
 - A plain MULTI, LPUSH and EXEC on Redis would store a task twice if a frozen server ran it after the retry.
-- A cached message template per task is unsafe, because signal handlers can change any part of a message.
-- A faster JSON encoder would bypass the serializer that is registered with kombu.
+- Encoding bodies with msgspec would write dates, bytes and NaN differently from kombu.
 - Pausing the garbage collector during a batch would affect the whole process.
 - kombu's `Producer.batch` publishes one by one on RabbitMQ, and does not report what was sent before a failure.
 """

@@ -13,6 +13,7 @@ from celeriac.backends.successors import all_tasks_of_canvases
 from celeriac.errors import SendingError
 from celeriac.internals.celery import MAP_TASKS, current_task, validates_with_pydantic
 from celeriac.message.dictionary_keys import has_changing_keys, lost_keys
+from celeriac.message.limits import require_within_limits
 from celeriac.message.pickled import survives_json
 from celeriac.plan import policy_for
 from celeriac.protocols import ANNOTATED_CALL
@@ -60,7 +61,9 @@ def require_intact_keys(
         return
     for call in (_Call(name, args, kwargs), *_carried_calls(name, body)):
         # Celery's own tasks only carry calls.
-        if call.task.startswith("celery.") or not has_changing_keys(call.args, call.kwargs):
+        if call.task.startswith("celery."):
+            continue
+        if not has_changing_keys(require_within_limits((call.args, call.kwargs), "a call")):
             continue
         # A task that this process lacks may have annotations.
         task = app.tasks.get(call.task) if app.finalized or app.autofinalize else None

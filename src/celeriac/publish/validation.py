@@ -11,13 +11,20 @@ from celeriac.errors import SendingError
 from celeriac.internals.kombu import Producer
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import is_repeat
+from celeriac.message.limits import (
+    EXPANDING_SERIALIZERS,
+    MAX_BYTES,
+    MAX_DEPTH,
+    TooLarge,
+    require_within_limits,
+)
 from celeriac.message.validation import (
     LIMIT_BYTES,
     MalformedTask,
-    check_nesting_depth,
     require_safe_header,
     validate_task,
 )
+from celeriac.payloads import payload_store_of
 from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
@@ -58,7 +65,7 @@ class EncryptingAndSigningProducer:
 
 #: Extra size allowed when an accepted task is published again, as in a retry, because its headers grow.
 _GROWTH_BYTES = 64 * 1024
-_SCALARS = frozenset({str, int, float, bool, type(None)})
+_ALLOWED_BY_WORKERS = "when decompressed, and a worker accepts at most"
 _CONTAINERS = (dict, list, tuple)
 
 
@@ -73,6 +80,34 @@ def max_message_size(app: Celery) -> int | None:
     return (
         sending_settings(app).max_size or connection_capabilities(app.connection_for_write()).max_size_bytes
     )
+
+
+class BodyLimits:
+    """Refuses the body of an app's task before anything serializes it, if it is too deep or far too large."""
+
+    def __init__(self, app: Celery) -> None:
+        self._has_payloads = payload_store_of(app) is not None
+        self._max_size_bytes = max_message_size(app)
+
+    def check(self, name: str, body: object, serializer: str | None, compression: object) -> set[type]:
+        """Return the types of a body's dictionary keys, or raise `Unsendable`."""
+        max_bytes = self._max_size_bytes
+        allowed = "and [sending].max_size allows"
+        if self._has_payloads or max_bytes is None:
+            max_bytes = MAX_BYTES
+            allowed = "and no call may have more than"
+        elif compression:
+            max_bytes = LIMIT_BYTES
+            allowed = _ALLOWED_BY_WORKERS
+        # `ValidatingProducer` knows the exact size, and whether the message may use the room for growth.
+        bound = max_bytes + _GROWTH_BYTES if serializer in EXPANDING_SERIALIZERS else None
+        try:
+            return require_within_limits(body, "the message", bound)
+        except TooLarge:
+            raise _too_large_error(name, f"more than {_format_mib(max_bytes)}", allowed, max_bytes) from None
+        except SendingError:
+            problem = MalformedTask(f"the body contains itself, or nests more than {MAX_DEPTH} levels")
+            raise _malformed_task_error({"task": name}, problem) from None
 
 
 class ValidatingProducer(Producer):
@@ -95,14 +130,14 @@ class ValidatingProducer(Producer):
         is_task = not wire.is_dead_letter(headers) and ("task" in headers or is_task_message(body, headers))
         if not is_task:
             return super().encode(body, serializer, content_type, content_encoding, compression, headers)
+        header_chars = 0
         for name, value in headers.items():
-            if (
-                type(value) not in _SCALARS
-                and name != "timelimit"
-                and isinstance(value, _CONTAINERS)
-                and value
-            ):
-                _require_shallow_header(headers, name)
+            if not value:
+                continue
+            if type(value) is str:
+                header_chars += len(value)
+            elif name != "timelimit" and isinstance(value, _CONTAINERS):
+                _require_small_header(headers, name, self.max_size_bytes or MAX_BYTES)
         if content_type:
             # The body is already serialized, as in a replay, or it is encrypted.
             prepared = super().encode(body, serializer, content_type, content_encoding)
@@ -115,15 +150,10 @@ class ValidatingProducer(Producer):
                 raise
             _require_valid_task(headers, body, prepared)
         if compression:
-            _check_message_size(
-                len(prepared[0]), LIMIT_BYTES, headers, "when decompressed, and a worker accepts at most"
-            )
+            _check_message_size(len(prepared[0]), LIMIT_BYTES, headers, _ALLOWED_BY_WORKERS)
             prepared = super().encode(prepared[0], None, prepared[1], prepared[2], compression, headers)
         if self.max_size_bytes is not None:
-            size = len(prepared[0])
-            for value in headers.values():  # On the hot path, and `sum` takes twice as long.
-                if type(value) is str:
-                    size += len(value)
+            size = len(prepared[0]) + header_chars
             if size > self.max_size_bytes:
                 bound = self.max_size_bytes + (_GROWTH_BYTES if TaskMessage(headers=headers).is_repeat else 0)
                 _check_message_size(size, bound, headers, "and [sending].max_size allows")
@@ -132,13 +162,16 @@ class ValidatingProducer(Producer):
 
 def _check_message_size(size: int, max_size: int, headers: dict[str, Any], allowed: str) -> None:
     if size > max_size:
-        raise Unsendable(
-            "SEND-006",
-            f"the message of {headers.get('task') or 'a task'} has {_format_mib(size)}, "
-            f"{allowed} {_format_mib(max_size)}.",
-            fix="add [payloads] to the plan, which stores large arguments and sends a reference; "
-            "or raise [sending].max_size within the broker's limit",
-        ).ending_with("Nothing was sent.")
+        raise _too_large_error(headers.get("task") or "a task", _format_mib(size), allowed, max_size)
+
+
+def _too_large_error(task: str, size: str, allowed: str, max_size: int) -> Unsendable:
+    return Unsendable(
+        "SEND-006",
+        f"the message of {task} has {size}, {allowed} {_format_mib(max_size)}.",
+        fix="add [payloads] to the plan, which stores large arguments and sends a reference; "
+        "or raise [sending].max_size within the broker's limit",
+    ).ending_with("Nothing was sent.")
 
 
 def _format_mib(size_bytes: int) -> str:
@@ -182,14 +215,15 @@ def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]
     return True
 
 
-def _require_shallow_header(headers: dict[str, Any], name: str) -> None:
+def _require_small_header(headers: dict[str, Any], name: str, max_bytes: int) -> None:
     """Refuse a header that the broker's serializer would fail on, unless its call has been accepted before."""
     try:
-        check_nesting_depth(None, headers[name])
-    except MalformedTask:
-        if not is_repeat(headers):
-            problem = MalformedTask(f'header "{str(name)[:80]}" contains itself or nests too deeply')
-            raise _malformed_task_error(headers, problem) from None
+        require_within_limits(headers[name], "the header", max_bytes)
+    except SendingError as error:
+        if is_repeat(headers):
+            return
+        problem = "is too large" if isinstance(error, TooLarge) else "contains itself or nests too deeply"
+        raise _malformed_task_error(headers, MalformedTask(f'header "{str(name)[:80]}" {problem}')) from None
 
 
 def _require_valid_id(headers: dict[str, Any]) -> None:

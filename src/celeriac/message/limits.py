@@ -1,0 +1,106 @@
+"""The limits of size and depth for a value that enters: a call, an edit or an event.
+
+A value is measured before it is serialized, compared or described. Those steps take minutes and gigabytes for a
+value that is huge, or that refers to the same list many times.
+"""
+
+import json
+from collections.abc import Collection
+from types import NoneType
+from typing import Any
+
+from celeriac.errors import SendingError
+from celeriac.message.nesting import too_deep_error
+from celeriac.units import format_size
+
+#: The maximum depth of lists and objects. Pickling uses two stack frames per level, and Python allows 1000.
+MAX_DEPTH = 400
+#: The maximum size where no other limit applies, as for a value in the payload store.
+MAX_BYTES = 4 * 2**30
+#: The serializers that write a value again wherever it is referred to, and never compress it.
+EXPANDING_SERIALIZERS = ("json", "msgpack")
+
+_UNSIZED = frozenset({int, float, bool, NoneType})
+_MAPPINGS = (dict, frozendict)
+_CONTAINERS = (*_MAPPINGS, list, tuple, set, frozenset)
+
+
+class TooLarge(SendingError):
+    """A value exceeds a size limit."""
+
+    sent_nothing = True
+
+
+def require_within_limits(value: object, what: str, max_bytes: int | None = MAX_BYTES) -> set[type]:
+    """Refuse a value that is too deep, or that is certain to be too large once it is serialized.
+
+    Each member and each character counts as one byte, so the serialized size needs its own check.
+
+    Args:
+        what: The value's name in the error.
+        max_bytes: None checks only the depth.
+
+    Returns:
+        The types of the value's dictionary keys, which saves their readers a second pass.
+
+    Raises:
+        TooLarge: If it is too large.
+        SendingError: If it contains itself, or has more than `MAX_DEPTH` levels.
+    """
+    key_types: set[type] = set()
+    size = visited = 0
+    # Each level has a container only once, with the number of places in which it would be written.
+    level: Collection[tuple[Any, int]] = [(value if isinstance(value, _CONTAINERS) else (value,), 1)]
+    for _ in range(MAX_DEPTH):
+        below: dict[int, tuple[Any, int]] = {}
+        for container, uses in level:
+            own_size = len(container)
+            visited += own_size
+            if max_bytes is not None and visited > max_bytes:
+                raise _too_large_error(what, max_bytes)
+            members = container
+            if isinstance(container, _MAPPINGS):
+                key_types.update(map(type, container))
+                members = container.values()
+            for member in members:
+                kind = type(member)
+                if kind in _UNSIZED:
+                    continue
+                if kind is str or kind is bytes:
+                    own_size += len(member)
+                elif isinstance(member, _CONTAINERS):
+                    earlier = below.get(id(member))
+                    below[id(member)] = member, uses if earlier is None else uses + earlier[1]
+            size += own_size * uses
+        if not below:
+            break
+        level = below.values()
+    else:
+        raise too_deep_error()
+    # This comes last, because a value that contains itself has no size.
+    if max_bytes is not None and size > max_bytes:
+        raise _too_large_error(what, max_bytes)
+    return key_types
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Parse JSON that a user has written.
+
+    Raises:
+        ValueError: If it is invalid.
+        SendingError: If it is too deep.
+    """
+    try:
+        value = json.loads(text)
+    except RecursionError:
+        raise too_deep_error() from None
+    require_within_limits(value, "the JSON")
+    return value
+
+
+def _too_large_error(what: str, max_bytes: int) -> TooLarge:
+    return TooLarge(
+        "SEND-620",
+        f"{what} is larger than {format_size(max_bytes)}.",
+        fix="store the data elsewhere, and pass its id",
+    )

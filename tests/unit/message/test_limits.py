@@ -1,0 +1,71 @@
+"""One function refuses a value that is too large or too deep, before anything has to traverse all of it."""
+
+import pytest
+
+from celeriac import Policy, Unique
+from celeriac.errors import SendingError
+from celeriac.message.limits import MAX_DEPTH, TooLarge, parse_json, require_within_limits
+from celeriac.publish.validation import Unsendable
+
+
+def nested(levels: int, copies: int = 1) -> list[object]:
+    value: list[object] = []
+    for _ in range(levels - 1):
+        value = [value] * copies
+    return value
+
+
+class Unreadable(list):
+    """A list that claims a billion members."""
+
+    def __len__(self):
+        return 10**9
+
+    def __iter__(self):
+        raise AssertionError("its members were read")
+
+
+def test_the_limits_are_inclusive():
+    require_within_limits(nested(MAX_DEPTH), "it")
+    require_within_limits(["abc", 1], "it", 5)
+    with pytest.raises(SendingError, match="SEND-670"):
+        require_within_limits(nested(MAX_DEPTH + 1), "it")
+    with pytest.raises(TooLarge, match="SEND-620 it is larger than 4B"):
+        require_within_limits(["abc", 1], "it", 4)
+
+
+@pytest.mark.parametrize(
+    "value", ["x" * 2000, nested(60, copies=2), [["x" * 100]] * 100, {"rows": Unreadable()}], ids=range(4)
+)
+def test_a_shared_value_counts_in_each_place_but_is_read_once(value):
+    with pytest.raises(TooLarge):
+        require_within_limits(value, "it", 1024)
+
+
+def test_a_tree_whose_nodes_know_their_parent_is_too_deep_and_not_too_large():
+    root: dict[str, object] = {}
+    root["children"] = [{"parent": root}, {"parent": root}]
+    with pytest.raises(SendingError, match="contains itself"):
+        require_within_limits(root, "it", 2**20)
+
+
+@pytest.mark.parametrize("levels", [MAX_DEPTH + 1, 1_000_000])
+def test_deep_json_has_a_coded_error(levels):
+    with pytest.raises(SendingError, match="SEND-670"):
+        parse_json("[" * levels + "]" * levels)
+
+
+@pytest.mark.parametrize("policy", [None, Policy(unique=Unique())], ids=["plain", "unique"])
+def test_every_send_refuses_a_list_that_shares_itself(make_shop, policy):
+    shop = make_shop(policy)
+    huge = nested(60, copies=2)
+    for send in (
+        lambda: shop.a.delay(huge),
+        lambda: shop.a.apply_async((huge,), compression="gzip"),
+        lambda: shop.app.send_task("remote", kwargs={"rows": huge}),
+        lambda: shop.b.apply_async(link=shop.a.si(huge)),
+        lambda: shop.b.apply_async(headers={"rows": huge}),
+    ):
+        with pytest.raises(Unsendable, match=r"max_size|decompressed|is too large"):
+            send()
+    assert shop.take_queued() == []
