@@ -6,7 +6,6 @@ import celeriac
 from service.stand_ins import http
 
 POLL_EVERY = os.environ.get("POLL_EVERY", "30s")
-MAX_POLLS = 120
 
 
 @celeriac.task
@@ -14,11 +13,10 @@ def transcode(video: str) -> str:
     job = f"https://transcoder.test/jobs/{celeriac.step_key('job')}"
     with celeriac.on_cancel("cancel", delete, job):
         celeriac.step("submit", submit, job, video)
-        for number in range(MAX_POLLS):
-            celeriac.sleep(f"wait-{number}", POLL_EVERY)
-            status = celeriac.step(f"poll-{number}", poll, job)
-            if status["state"] != "running":
-                break
+        try:
+            status = celeriac.poll("status", final_status, job, every=POLL_EVERY, timeout="1h")
+        except celeriac.PollTimeout:
+            status = {"state": "running"}
         celeriac.step("delete", delete, job)
     if status["state"] != "done":
         raise RuntimeError(f"the job was deleted in the state {status['state']}")
@@ -29,8 +27,9 @@ def submit(job: str, video: str) -> None:
     http.put(job, json={"video": video}).raise_for_status()
 
 
-def poll(job: str) -> dict[str, str]:
-    return http.get(job).raise_for_status().json()
+def final_status(job: str) -> dict[str, str] | None:
+    status = http.get(job).raise_for_status().json()
+    return None if status["state"] == "running" else status
 
 
 def delete(job: str) -> None:

@@ -35,7 +35,7 @@ def test_the_job_is_submitted_once_despite_an_outage(celeriac_bench, operator):
 
 
 def test_a_timeout_deletes_the_job(celeriac_letters, monkeypatch):
-    monkeypatch.setattr("service.external_job.MAX_POLLS", 3)
+    monkeypatch.setattr("service.external_job.POLL_EVERY", "20m")
     transcode.delay("intro")
     celeriac_letters.one(transcode, message="the job was deleted in the state running")
     assert changes() == ["PUT", "DELETE"]
