@@ -19,6 +19,7 @@ from celeriac.message.description import TaskDescription
 from celeriac.plan import Payloads, Records, Security
 from celeriac.records import Description, EventDetail, Run, RunEvent
 from celeriac.security.encryption import new_key
+from celeriac.testing import bench
 
 pytestmark = pytest.mark.full(on=["cluster", "postgres"])
 on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
@@ -161,6 +162,115 @@ def test_progress_of_a_chord_and_of_a_saved_group(shop, load):
     shop.deliver()
     assert counts(shop, members.id) == (150, 1, 0, 149)
     assert "1 of 150 tasks have ended" in explain(shop.plan, shop.app, members.id).sentence
+
+
+TREE = {"root": ["a", "b"], "a": ["a1", "a2", "a3"], "b": ["b1"], "b1": ["b2", "waits"]}
+
+
+@pytest.fixture
+def crawl(shop):
+    @shop.task
+    def crawl(name):
+        if name == "waits":
+            celeriac.receive("approval", key=7)
+        if name in TREE:
+            celeriac.call("inside", group(map(crawl.s, TREE[name])))
+
+    return crawl
+
+
+def test_progress_counts_all_descendants_also_of_children_that_have_ended(shop, crawl):
+    result = crawl.delay("root")
+    for _ in range(3):
+        shop.deliver()
+    assert counts(shop, result.id) == (6, 0, 0, 6)
+    shop.drain()
+    assert counts(shop, result.id) == (8, 5, 0, 3)
+    answer = explain(shop.plan, shop.app, result.id)
+    assert answer.facts["tasks"] == "5 of 8 tasks have ended (5 succeeded, 3 unfinished)"
+    assert step_rows(answer.checkpoints)[0].status == "waiting for 1 of 2 tasks"
+
+
+@on_one_store
+def test_progress_of_a_group_includes_the_descendants_of_its_members(shop, crawl):
+    members = group(map(crawl.s, "ab")).delay().save()
+    shop.drain()
+    assert counts(shop, members.id) == (8, 5, 0, 3)
+
+
+@on_one_store
+def test_the_requests_for_a_tree_do_not_depend_on_its_number_of_parents(shop, load, monkeypatch):
+    middle = shop.task(lambda: celeriac.call("load", load.s(1).set(countdown=3600)))
+    load_documents, requests = shop.flow.store.load_documents, []
+
+    @shop.task
+    def job(width):
+        celeriac.call("all", group(middle.s() for _ in range(width)))
+
+    def count_requests(width):
+        result = job.delay(width)
+        shop.drain()
+        requests.clear()
+        assert counts(shop, result.id)[0] == 2 * width
+        return len(requests)
+
+    monkeypatch.setattr(
+        shop.flow.store, "load_documents", lambda keys: requests.append(1) or load_documents(keys)
+    )
+    assert count_requests(2) == count_requests(8)
+
+
+@pytest.fixture
+def harness(tmp_path):
+    plan = celeriac.Plan(name="shop", folder=tmp_path, records=Records())
+    with celeriac.create_app(plan) as app, bench(app, tmp_path, "manual") as harness:
+        yield harness
+
+
+def test_descendants_have_the_states_that_find_gives_them(harness):
+    waits = {
+        "event": lambda: celeriac.receive("approval"),
+        "sleep": lambda: celeriac.sleep("rest", "1h"),
+        "child": lambda: celeriac.call("child", work.s("event")),
+        "failure": lambda: 1 / 0,
+    }
+
+    @harness.app.task(name="work", shared=False)
+    def work(kind):
+        waits[kind]()
+
+    @harness.app.task(name="job", shared=False)
+    def job():
+        celeriac.call("all", group(map(work.s, waits)))
+
+    result = job.delay()
+    harness.run()
+    operator = Operator(harness.app)
+    assert operator.progress(result.id).states == {"blocked": 3, "scheduled": 1, "dead": 1}
+    for child in operator.children(result.id):
+        assert child.state == "dead" or child.state == operator.find(child.id).task.state
+
+
+def test_the_history_adds_the_finished_items_of_a_loop_and_outlasts_the_job(harness):
+    @harness.app.task(name="work", shared=False)
+    def work(depth):
+        if depth:
+            celeriac.call("child", work.s(depth - 1))
+
+    @harness.app.task(name="job", shared=False)
+    def job():
+        celeriac.for_each("items", [1, 2], work.s)
+        celeriac.call("last", work.s(1))
+        celeriac.receive("approval")
+
+    result = job.delay()
+    harness.run()
+    operator = Operator(harness.app)
+    seen = [operator.progress(result.id)]
+    celeriac.tell("approval", app=harness.app)
+    harness.advance("2h")
+    seen.append(operator.progress(result.id))
+    assert [(progress.states, progress.is_exact) for progress in seen] == [({"succeeded": 7}, False)] * 2
 
 
 def recorded(task_id, state, detail=None, **description):

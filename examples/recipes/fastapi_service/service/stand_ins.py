@@ -106,6 +106,11 @@ def accounting(request: Request, data: dict[str, Any]) -> Response:
     return Response(200)
 
 
+def drive(request: Request, data: dict[str, Any]) -> Response:
+    """List a folder, which is empty unless the setting "folder PATH" exists."""
+    return Response(200, json=get(f"folder {data['path']}", {"folders": [], "files": []}))
+
+
 def transcoder(request: Request, data: dict[str, Any]) -> Response:
     """Keep a job running until the setting "state of VIDEO" changes."""
     job = request.url.path.removeprefix("/jobs/")
@@ -124,6 +129,7 @@ def transcoder(request: Request, data: dict[str, Any]) -> Response:
 SERVICES = {
     "accounting.test": accounting,
     "crm.test": crm,
+    "drive.test": drive,
     "geocoder.test": geocoder,
     "model.test": model,
     "shop.test": shop,
