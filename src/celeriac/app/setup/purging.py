@@ -19,6 +19,7 @@ from celeriac.message.wire import MessageFilter
 from celeriac.transports.driver import EditableChannel
 from celeriac.transports.purging import PURGE_OBSERVERS
 lazy from celeriac.flow import get_flow_control
+lazy from celeriac.steps.journals.documents import JournalStore
 lazy from celeriac.worker.revoking import record_messages_as_revoked
 
 __dir__ = loaded_names(globals())
@@ -48,7 +49,7 @@ class _CallRevoker:
                     [queue], MessageFilter(), time.time() + _HIDE_FOR_S
                 ):
                     taken += filter(_holds_something, page)
-            elif self._has_flow_control():
+            elif self._may_hold_something():
                 fetched, taken = _fetch_calls(channel, queue)
         yield fetched
         if taken:
@@ -58,11 +59,11 @@ class _CallRevoker:
             for unreadable in filterfalse(attrgetter("acknowledged"), taken):
                 unreadable.ack()
 
-    def _has_flow_control(self) -> bool:
+    def _may_hold_something(self) -> bool:
         """Return whether it is worth fetching a whole queue, which is far slower than purging it."""
         context = get_flow_control(self._app).context
         policies = (*context.plan.tasks.values(), *context.registered_task_policies().values())
-        return any(map(policy_has_flow_control, policies))
+        return any(map(policy_has_flow_control, policies)) or any(JournalStore(context).all_slots())
 
     def _may_know_calls(self, channel: Any, queue: str) -> bool:
         flow = get_flow_control(self._app)
