@@ -21,6 +21,7 @@ from celeriac.control.cancelling.results import (
     PurgeResult,
     describe_cancellation,
 )
+from celeriac.control.cancelling.staged import is_in_transaction, stage_cancel, stage_cancel_matching
 from celeriac.control.cancelling.stopping import find_still_running
 
 __all__ = [
@@ -35,10 +36,13 @@ __all__ = [
     "find_cancellable_tasks",
     "find_still_running",
     "get_purgeable_queue_report",
+    "is_in_transaction",
     "narrow_filter_to_key",
     "purge",
     "purge_queues_at_start",
     "revoke_unsent_steps",
+    "stage_cancel",
+    "stage_cancel_matching",
     "task_filter",
     "unsupported_operation_error",
 ]

@@ -19,6 +19,7 @@ from celeriac.internals.django import (
     mark_as_uncommitted,
 )
 from celeriac.message import TaskMessage
+from celeriac.publish.fallback import SCHEDULE_CHANGE
 from celeriac.publish.joining import using_block
 from celeriac.publish.outbox.context_manager import TransactionMessageStore, belongs_in_outbox
 from celeriac.publish.outbox.transactions import DjangoTransaction, find_django_outbox
@@ -78,7 +79,16 @@ def _store(app: Celery, alias: str, messages: Sequence[TaskMessage]) -> bool:
 
 def _send_committed(app: Celery, outbox_alias: str | None, messages: list[TaskMessage]) -> None:
     if outbox_alias is None or not _store(app, outbox_alias, messages):
-        with using_block(None), app.producer_or_acquire() as publisher:
-            publisher.send_committed(messages)
+        with using_block(None):
+            _send_without_outbox(app, messages)
     if (simulated := runtime_of(app).simulated_worker) is not None:
         simulated.on_release()
+
+
+def _send_without_outbox(app: Celery, messages: list[TaskMessage]) -> None:
+    apply_change = runtime_of(app).change_schedule
+    if apply_change is not None and messages[0].content_type == SCHEDULE_CHANGE:
+        apply_change(app, messages[0].body)
+        return
+    with app.producer_or_acquire() as publisher:
+        publisher.send_committed(messages)
