@@ -104,16 +104,6 @@ def test_a_new_call_does_not_overtake_under_a_limit_of_one(start):
     assert outage.shop.work() == [0, 1, 2]
 
 
-def test_a_call_that_has_used_a_retry_is_not_the_next_probe(start):
-    outage = start()
-    outage.call.apply_async((1,), retries=1)
-    outage.call.delay(2)
-    outage.shop.work()
-    outage.cool_down()
-    outage.sweep()
-    assert outage.shop.work() == [0, 2]
-
-
 def test_expired_and_inconclusive_probes_are_followed_at_once(start, monkeypatch):
     outage = start()
     expiring = outage.call.apply_async((1,), expires=600)

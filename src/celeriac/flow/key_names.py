@@ -10,7 +10,7 @@ from celeriac.pending.states import BlockedReason
 
 Kind = Literal[
     "task",  # the concurrency of one task or key
-    "limit",  # the concurrency of a table under [limits], or an operator's override of it for one key
+    "limit",  # the concurrency of a table under [limits], or of one key under it
     "task_rate",  # the line in front of the named rates of one task or key
     "limit_rate",  # the same for a table under [limits]
     "equal",  # duplicate calls of a unique task, which run one at a time
@@ -27,6 +27,8 @@ Kind = Literal[
 _NUL_OR_SURROGATE = re.compile(r"[\0\ud800-\udfff]")
 #: The kinds whose permits are released as soon as the task starts.
 RATE_KINDS = frozenset({"task_rate", "limit_rate"})
+#: The kinds that belong to a table under [limits].
+SHARED_KINDS: tuple[Kind, ...] = ("limit", "limit_rate")
 #: The kinds whose tasks acquire a permit before they run. The others only hold tasks back.
 PERMIT_KINDS = frozenset({"task", "limit", "equal"}) | RATE_KINDS
 REASONS: dict[str, BlockedReason] = {
@@ -55,6 +57,8 @@ class PermitQueueSpec(NamedTuple):
         name: Its name in the store.
         family: The limit's name in the plan, without the per-call key. Statistics are grouped by family.
         sweep_after: How soon after a task is parked the sweeper must look at the queue.
+        is_ordered: Whether it counts unfinished calls instead of runs.
+        is_fair: Whether the keys of its tasks take turns.
     """
 
     name: str
@@ -62,6 +66,13 @@ class PermitQueueSpec(NamedTuple):
     capacity: int = 0
     family: str = ""
     sweep_after: timedelta = RESEND_AFTER
+    is_ordered: bool = False
+    is_fair: bool = False
+
+    @property
+    def keeps_order(self) -> bool:
+        """Whether it promises to admit calls in the order of sending."""
+        return self.capacity == 1 or self.is_ordered
 
 
 class ParkedTaskGroup(NamedTuple):

@@ -50,6 +50,11 @@ def needs_place(policy: Policy, message: TaskMessage) -> bool:
     return not message.after and message.due_at <= time.time()
 
 
+def lacked_permit(message: TaskMessage) -> bool:
+    """Return whether a worker has sent a message back because one of its limits had no free permit."""
+    return message.blocked == "concurrency"
+
+
 def has_foreign_ticket(message: TaskMessage) -> bool:
     """Return whether the flow-control headers of a message were copied from another task."""
     if message.ticket is None or message.ticket == ticket_of(message):

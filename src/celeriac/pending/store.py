@@ -38,6 +38,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
         blocked_by: The name of the limit, breaker or event, the pause target as `celeriac resume` accepts it,
             or the id of the task that this one depends on.
         key: The key of the limit, batch or event, if it has one.
+        limit_keys: Its keys in the shared limits that count by another argument than the task does.
         capacity: The limit's number of permits, or the size of a full batch.
         backlog: How many tasks are waiting for the same limit or batch, including this one.
         holders: The ids of the tasks that hold the permits, or the claim, that this task is waiting for.
@@ -81,6 +82,7 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
     preview: Preview | None = None
     described: TaskDescription | None = None
     breaker_id: str | None = None
+    limit_keys: dict[str, str] = {}
 
     @property
     def waiting_since(self) -> float | None:
@@ -97,9 +99,12 @@ class PendingTask(msgspec.Struct, frozen=True, kw_only=True):
             "task": message.name or None,
             "queue": message.queue,
             "key": message.key or "",
+            "limit_keys": message.limit_keys,
         }
         if details.get("reason") == "breaker":
             details["breaker_id"] = message.breaker
+        if details.get("reason") == "rate" and (limit := message.limit):
+            own |= {"blocked_by": limit, "key": message.limit_keys.get(limit, own["key"])}
         return PendingTask(state=state, store=store, **own | details).described_by(message)
 
     def described_by(self, message: TaskMessage) -> PendingTask:

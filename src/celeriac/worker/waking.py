@@ -79,5 +79,6 @@ class UnusedStarts:
         flow = flow_of(self._app)
         if flow is None:
             return []
-        rates = flow.task_rate_limits(flow.context.policy_for_task(task.name), task.name, task.key or "")
+        policy = flow.context.policy_for_task(task.name)
+        rates = flow.task_rate_limits(policy, task.name, task.key or "", task.limit_keys)
         return [rate for rate in rates if isinstance(rate, SharedRateLimiter)]

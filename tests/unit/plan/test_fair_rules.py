@@ -26,7 +26,8 @@ def codes_of(policy: Policy, limits: dict[str, SharedLimit]) -> list[str]:
             {"imports": SharedLimit(rate="1/s", fair=True)},
             ["PLAN-212"],
         ),
-        (Policy(concurrency=2, ordered=True), {}, ["PLAN-211"]),
+        (Policy(concurrency=2, ordered=True), {}, []),
+        (Policy(ordered=True), {}, ["PLAN-211"]),
         (Policy(concurrency=1, ordered=True, unique=Unique()), {}, ["PLAN-211"]),
     ],
 )

@@ -155,7 +155,7 @@ def test_rates_of_a_key_cannot_come_from_two_entries():
 
 
 def test_a_conflict_with_an_inherited_setting_names_its_entry_and_the_line_to_write():
-    (error,) = errors_in(ORDERED + '[tasks."bank.report"]\nconcurrency = 4')
+    (error,) = errors_in(ORDERED + '[tasks."bank.report"]\nconcurrency = false')
     assert error.code == "PLAN-211"
     assert error.fix.endswith('inherits ordered from "bank.*", unless you add ordered = false')
 

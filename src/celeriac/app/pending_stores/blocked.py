@@ -19,8 +19,10 @@ from celeriac.flow.interventions.overrides import key_override_name
 from celeriac.flow.key_names import (
     PERMIT_KINDS,
     REASONS,
+    SHARED_KINDS,
     ParkedTaskGroup,
 )
+from celeriac.flow.limit_keys import key_in_limit, limit_of_queue
 from celeriac.flow.merging.claims import claim_document_key, decode_claim
 from celeriac.flow.merging.unique import claim_name_of_marker
 from celeriac.flow.messages import decode_stored_message
@@ -112,8 +114,9 @@ class BlockedTaskStore(BlockedTasks):
         if kind in PERMIT_KINDS:
             holders = tuple(map(task_id_of_ticket, permits.running_and_reserved_tickets(limit)))
             keys = OrderedKeys(self._context)
-            if usage.capacity == 1 and (wait := keys.read_waits([limit]).get(limit)):
+            if kind == "task" and (wait := keys.read_waits([limit]).get(limit)):
                 wait = keys.check_lines_of_rates(wait)
+                holders = tuple(sorted(holders, key=wait.task_id.__ne__))
                 pending = replace(pending, is_ordered=True, letter=wait.letter, holder_state=wait.cause)
             overrides = self._context.override_store().limit_overrides()
             is_whole_limit = kind == "limit" and subject == pending.blocked_by
@@ -226,9 +229,10 @@ class BlockedTaskStore(BlockedTasks):
         kind, subject = self._names.parse_permit_queue_name(task.stored.limit)
         blocked_by, key, due_at = None, message.key or "", None
         policy = self._context.policy_for_task(message.name)
-        if kind == "limit" and subject not in self._plan.limits:  # One key's share of the limit.
-            blocked_by = policy.limit or subject
-        elif kind in ("limit", "limit_rate", "paused"):
+        if kind in SHARED_KINDS:
+            blocked_by = limit_of_queue(self._names, policy, message, task.stored.limit)
+            key = key_in_limit(message, blocked_by)
+        elif kind == "paused":
             blocked_by = subject
         elif kind == "task":
             blocked_by = self._plan.entries.counting_entry(message.name, "concurrency", policy)

@@ -78,6 +78,8 @@ class ListedLimit(LimitGroup, frozen=True, kw_only=True):
 
     def path_of_tasks(self, row: LimitRow) -> str | None:
         """Return the search for a row's tasks, if it has one."""
+        if self.kind == "shared per key":  # Tasks are searched by their own key.
+            return None
         if row.key is None:
             return f"/tasks?{urlencode({'task': row.name})}"
         if row.key == HIDDEN:

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Sequence
 from contextlib import closing
+from itertools import chain
 
 import msgspec
 from celery import states
@@ -69,10 +70,12 @@ def find_awaited_call(app: Celery, task_id: str, letter: str | None = None) -> A
         limits = list(_find_turns(flow, [task_id])[task_id])
     if not limits:
         return None
-    for limit, wait in OrderedKeys(flow.context).read_waits(limits).items():
-        if wait.is_holding_key and not wait.is_throttled:
-            (usage,) = flow.context.permits.read_limit_usage([limit])
-            return AwaitedCall(task_id=task_id, letter=wait.letter, waiting=usage.parked)
+    for limit, waits in OrderedKeys(flow.context).read_turns(limits).items():
+        for wait in waits:
+            is_awaited = wait.is_holding_key and not wait.is_throttled
+            if is_awaited and wait.task_id == permit_ticket_of_task_id(task_id):
+                (usage,) = flow.context.permits.read_limit_usage([limit])
+                return AwaitedCall(task_id=task_id, letter=wait.letter, waiting=usage.parked)
     return None
 
 
@@ -115,9 +118,11 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool =
         turns = _find_turns(flow, ids)
         for task_id in ids:
             _require_waiting_key(task_id, turns[task_id])
-        holds = flow.holds.read()
-        held_by_letters = set(map(flow.holds.limit_of, holds))
-        unfinished = [task_id for task_id in ids if not held_by_letters.issuperset(turns[task_id])]
+        holds = {
+            task_id: [flow.holds.find(limit, holder.ticket) for limit, holder in turns[task_id].items()]
+            for task_id in ids
+        }
+        unfinished = [task_id for task_id in ids if not all(holds[task_id])]
         for task_id in unfinished:
             _require_unshared_id(flow.context, task_id, turns[task_id])
         if abandon_cleanup:
@@ -129,12 +134,11 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool =
         for task_id in ids:
             if task_id in compensating:
                 continue
-            letters = [hold for hold in holds if flow.holds.limit_of(hold) in turns[task_id]]
             if task_id in unfinished:
                 _revoke(plan, app, task_id)
             for limit, holder in turns[task_id].items():
                 flow.endings.skip_turn(limit, holder.ticket)
-            for hold in letters:
+            for hold in chain.from_iterable(holds[task_id]):
                 flow.holds.remove(hold)
         entry.outcome = f"skipped {format_count(len(ids), 'ordered call')}"
 

@@ -34,6 +34,16 @@ _MAX_KEYS_COUNTED = 20_000
 _MAX_CALLS_EXAMINED = 1000
 #: Describing a key means reading a message.
 _MAX_KEYS_DESCRIBED = 200
+#: A key with several turns is described by its first call in this order, so it stands still only if all of them do.
+_TELLING_CAUSES: tuple[WaitCause, ...] = (
+    "running",
+    "queued",
+    "letter",
+    "late",
+    "breaker",
+    "rate",
+    "scheduled",
+)
 
 
 class LetterHold(NamedTuple):
@@ -43,13 +53,17 @@ class LetterHold(NamedTuple):
     task: str
     subject: str
 
+    def has_ticket(self, ticket: str) -> bool:
+        """Return whether a ticket is that of the dead call."""
+        return self.task == short_sha256_digest(ticket)
+
     def is_for(self, message: TaskMessage) -> bool:
         """Return whether a message belongs to the dead call, and not to another with its task id."""
-        return self.task == short_sha256_digest(ticket_of(message))
+        return self.has_ticket(ticket_of(message))
 
 
 class KeyWait(NamedTuple):
-    """The call that has the turn of an ordered key.
+    """A call that has a turn of an ordered key.
 
     Attributes:
         letter: The id of its dead letter.
@@ -223,9 +237,9 @@ class LetterHolds:
         entries = self._context.permits.running_and_reserved_tickets(self._list)
         return [LetterHold(*entry.split(" ", 2)) for entry in entries]
 
-    def is_holding(self, limit: str) -> bool:
-        """Return whether the key with this permit queue is waiting for a dead letter."""
-        return any(self.limit_of(hold) == limit for hold in self.read())
+    def find(self, limit: str, ticket: str) -> list[LetterHold]:
+        """Return the entries for which a ticket keeps its turn in a permit queue."""
+        return [hold for hold in self.read() if self.limit_of(hold) == limit and hold.has_ticket(ticket)]
 
     def limit_of(self, hold: LetterHold) -> str:
         """Return the name of the permit queue in which the key's calls are waiting."""
@@ -234,9 +248,10 @@ class LetterHolds:
     def reservation_of(self, hold: LetterHold) -> ConcurrencyPermitRequest | None:
         """Return the dead task's reservation or permit, if it still has one."""
         limit = self.limit_of(hold)
-        for ticket in self._context.permits.running_and_reserved_tickets(limit):
-            if short_sha256_digest(ticket) == hold.task:
-                return ConcurrencyPermitRequest(limit, 1, ticket, NO_PLACE)
+        permits = self._context.permits
+        for ticket in filter(hold.has_ticket, permits.running_and_reserved_tickets(limit)):
+            (usage,) = permits.read_limit_usage([limit])
+            return ConcurrencyPermitRequest(limit, max(usage.capacity, 1), ticket, NO_PLACE)
         return None
 
     def rename(self, hold: LetterHold, letter: str) -> LetterHold:
@@ -294,26 +309,37 @@ class OrderedKeys:
 
     def read_waits(self, limits: Sequence[str]) -> dict[str, KeyWait]:
         """Return what each of these permit queues is waiting for, omitting those that are free or not ordered."""
+        return {
+            limit: min(waits, key=lambda wait: _TELLING_CAUSES.index(wait.cause))
+            for limit, waits in self.read_turns(limits).items()
+        }
+
+    def read_turns(self, limits: Sequence[str]) -> dict[str, list[KeyWait]]:
+        """Like `read_waits`, with every call that has a turn."""
         permits = self._context.permits
-        letters = {self._holds.limit_of(hold): hold.letter for hold in self._holds.read()}
-        ordered = self._select_ordered(limits) | letters.keys()
-        holders = permits.read_holders([limit for limit in limits if limit in ordered])
-        turns = {limit: found[0] for limit, found in holders.items() if found}
+        letters = {(self._holds.limit_of(hold), hold.task): hold.letter for hold in self._holds.read()}
+        ordered = self._select_ordered(limits) | {limit for limit, _ in letters}
+        found = permits.read_holders([limit for limit in limits if limit in ordered])
+        holders = [(limit, holder) for limit in found for holder in found[limit]]
         parked = permits.select_parked_tickets(
-            [turn.ticket for turn in turns.values() if turn.state != "running"]
+            [holder.ticket for _, holder in holders if holder.state != "running"]
         )
-        waits = {
-            limit: _explain(turn, letters.get(limit), is_parked=turn.ticket in parked)
-            for limit, turn in turns.items()
-        }
-        delayed = {
-            turns[limit].ticket: limit
-            for limit, wait in waits.items()
-            if wait.cause == "scheduled" or (wait.cause == "queued" and turns[limit].ticket in parked)
-        }
-        for ticket, throttle in read_deferrals(self._context, list(delayed)).items():
-            waits[delayed[ticket]] = waits[delayed[ticket]]._replace(cause=throttle)
-        return waits
+        waits: dict[tuple[str, str], KeyWait] = {}
+        for limit, holder in holders:
+            letter = letters.get((limit, short_sha256_digest(holder.ticket)))
+            waits.setdefault(
+                (limit, holder.ticket), _explain(holder, letter, is_parked=holder.ticket in parked)
+            )
+        delayed = [
+            ticket
+            for (_, ticket), wait in waits.items()
+            if wait.cause == "scheduled" or (wait.cause == "queued" and ticket in parked)
+        ]
+        throttles = read_deferrals(self._context, delayed)
+        turns: dict[str, list[KeyWait]] = {}
+        for (limit, ticket), wait in waits.items():
+            turns.setdefault(limit, []).append(wait._replace(cause=throttles.get(ticket, wait.cause)))
+        return turns
 
     def check_lines_of_rates(self, wait: KeyWait) -> KeyWait:
         """Return a wait with the cause "rate" if its call is parked in front of named rates. This costs a request."""

@@ -19,10 +19,14 @@ def is_deadlocked(
     """Return whether a task can never start, if its callers keep their permits in `held` until it has ended.
 
     The tasks that are parked in those limits cannot start before it. Neither can those that are parked at a permit
-    which they or their callers keep, and so on. Raises `CoordinationError` during an outage.
+    which they or their callers keep, and so on. An `ordered` limit above 1 may still have another holder that ends, but
+    its turn would go to the next caller in line, until callers have all of them.
 
     Args:
         follows_others: Whether to read those tasks, which can be many. Otherwise only `held` itself is checked.
+
+    Raises:
+        CoordinationError: If the store is unavailable.
     """
     found = context.permits.find_parked_task(permit_ticket_of_task_id(task_id))
     if found is None:

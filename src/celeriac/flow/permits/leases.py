@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from datetime import timedelta
 
-from celeriac.coordination.permits import ConcurrencyPermitRequest, Permit
+from celeriac.coordination.permits import ORDERED_RUN, ConcurrencyPermitRequest, Permit
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.key_names import fits_in_key
@@ -73,6 +73,10 @@ class HeldPermitLeases:
         permit, rival = store.acquire(applicant, run, LEASE)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
         has_dead_permit = bool(rival) and not lease_holder_may_be_alive(rival)
+        if permit is not None and has_dead_permit and run.endswith(ORDERED_RUN):
+            # Only a permit under the call's own ticket keeps its turn afterwards.
+            self._release([permit])
+            permit = None
         if permit is None and has_dead_permit:
             permit, _ = store.acquire(applicant, run, LEASE, dead_run=rival)
             has_dead_permit = False

@@ -15,11 +15,13 @@ from uuid import uuid4
 
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celeriac.errors import CoordinationError
+from celeriac.errors import CoordinationError, FlowError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
+from celeriac.flow.limit_keys import derive_limit_keys, separate_keys
 from celeriac.flow.merging.claims import DuplicateCallDecision, StoredDuplicate
 from celeriac.flow.merging.unique import UniqueTaskCoordinator
+from celeriac.flow.merging.workflow_steps import continues_workflow
 from celeriac.flow.messages import (
     assign_own_ticket,
     has_foreign_ticket,
@@ -38,6 +40,8 @@ from celeriac.flow.senders.requests import StoreRequests, report_outage
 from celeriac.flow.senders.routing import MessageRouter
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
+from celeriac.message.pickled import is_marked_as_pickled
+from celeriac.plan import Policy
 from celeriac.publish.admission import CallMerged, HeldCall, Publication
 from celeriac.publish.send import Send
 from celeriac.system.deadlines import allow_for_size
@@ -67,12 +71,15 @@ class FlowAdmission:
         self.named_calls = NamedCallKeys(context, requests, self.places)
         self.chosen_ids = ChosenIds(context, dependencies, requests)
         self.bounded_queues = bounds.queues
-        self._reported_delayed: set[str] = set()
 
     def claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, send: Send
     ) -> CallMerged | None:
-        """Give a message its place in the permit queues, and claim it if it is unique."""
+        """Give a message its place in the permit queues, and claim it if it is unique.
+
+        Raises:
+            FlowError: If it is a new `ordered` call with a delay.
+        """
         if has_foreign_ticket(message):
             message.remove_call_headers()
             return None
@@ -83,11 +90,14 @@ class FlowAdmission:
             message.place = self.places.next_place(offset_s)
             if message.until is not None:
                 message.until += offset_s
+        policy = self._context.policy_for_call(message)
+        if policy.limit is not None:
+            self._set_limit_keys(policy, message)
         # A call that has run without a ticket has its turn under the default one.
         is_new = message.ticket is None and not message.is_repeat
-        if is_new and message.call and self._context.policy_for_call(message).ordered:
+        if is_new and message.call and policy.ordered:
+            self._refuse_delay(message)
             assign_own_ticket(message, message.call)
-            self._warn_of_delay(message)
         message.ticket = message.ticket or permit_ticket_of_task_id(message.id)
         if not message.is_awaiting_claim:
             return None
@@ -128,10 +138,30 @@ class FlowAdmission:
         """Return whether a message is an `ordered` call that may only be accepted together with its place in line."""
         return needs_place(self._context.policy_for_call(message), message)
 
-    def _warn_of_delay(self, message: TaskMessage) -> None:
-        if message.due_at > time.time() and message.name not in self._reported_delayed:
-            self._reported_delayed.add(message.name)
-            emit("flow", "flow.order_delayed", task=message.name)
+    def _set_limit_keys(self, policy: Policy, message: TaskMessage) -> None:
+        """Derive a call's separate keys, unless a worker has done so, or only a worker can."""
+        plan = self._context.plan
+        if not separate_keys(plan, policy) or message.blocked or is_marked_as_pickled(message.headers):
+            return
+        task = self._context.app.tasks.get(message.name)
+        if task is not None and isinstance(message.body, tuple):
+            args, kwargs, _ = message.body
+            message.limit_keys = derive_limit_keys(plan, task, policy, args, kwargs)
+
+    def _refuse_delay(self, message: TaskMessage) -> None:
+        # A workflow has been accepted with its later steps, which join their lines when they are due.
+        if message.due_at <= time.time() or continues_workflow(message.id):
+            return
+        refusal = FlowError(
+            "FLOW-580",
+            "an ordered call cannot have a countdown or an eta, because later calls could either wait for it or "
+            "overtake it. The call was not sent.",
+            at=message.name,
+            fix="to make them wait, begin the task with celeriac.sleep(); to let them pass, delay another task that "
+            "sends this call",
+        )
+        refusal.sent_nothing = True
+        raise refusal
 
     def note_committed(self, messages: Sequence[TaskMessage]) -> None:
         """Give the unclaimed calls among staged messages a time by which their transactions had committed."""

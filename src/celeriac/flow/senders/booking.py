@@ -4,7 +4,7 @@ This only saves a delivery for each call. Workers enforce the rate, and reserve 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -72,6 +72,7 @@ class StartBooker:
                 if start is not None:
                     message.headers["eta"] = datetime.fromtimestamp(start, UTC).isoformat()
                     message.blocked = "rate"
+                    message.limit = next(iter(self._shared_rates(message)), None)
         return bookings
 
     def _is_candidate(self, message: TaskMessage) -> bool:
@@ -89,25 +90,31 @@ class StartBooker:
         return not (is_bounded or message.due_at or message.expires_at)
 
     def _group_by_rate(self, messages: Sequence[TaskMessage]) -> _Bookings:
-        rates: dict[tuple[str, str, str], SharedRateLimiter | None] = {}
+        rates: dict[tuple[str, ...], SharedRateLimiter | None] = {}
         by_rate: dict[str, list[TaskMessage]] = defaultdict(list)
         for message in messages:
-            kind = (message.name, message.key or "", message.queue)
+            kind = (message.name, message.key or "", message.queue, *message.limit_keys.values())
             if kind not in rates:
-                rates[kind] = self._only_obstacle(*kind)
+                rates[kind] = self._only_obstacle(message)
             if rate := rates[kind]:
                 by_rate[rate.key].append(message)
         limiters = {rate.key: rate for rate in rates.values() if rate}
         return [(limiters[key], booked) for key, booked in by_rate.items() if len(booked) >= MIN_BOOKED]
 
-    def _only_obstacle(self, task: str, key: str, queue: str) -> SharedRateLimiter | None:
+    def _only_obstacle(self, message: TaskMessage) -> SharedRateLimiter | None:
         """Return the plain rate of a call, if no pause, permit or second rate decides when it starts."""
+        task = message.name
+        key = message.key or ""
         policy = self._context.policy_for_task(task)
-        if self._rules.concurrency_limits_for(policy, task, key):
+        if self._rules.permit_limits_for(policy, message):
             return None
-        if self._context.overrides.find_pause_target_for_task(task, key, queue) is not None:
+        if self._context.overrides.find_pause_target_for_task(task, key, message.queue) is not None:
             return None
-        match self._rules.task_rate_limit(policy, task, key), self._rules.shared_rate_limit(policy):
-            case (SharedRateLimiter() as rate, None) | (None, SharedRateLimiter() as rate):
+        match self._rules.task_rate_limit(policy, task, key), *self._shared_rates(message).values():
+            case (SharedRateLimiter() as rate,) | (None, SharedRateLimiter() as rate):
                 return rate
         return None
+
+    def _shared_rates(self, message: TaskMessage) -> Mapping[str, object]:
+        policy = self._context.policy_for_task(message.name)
+        return self._rules.shared_rate_limits(policy, message.key or "", message.limit_keys)

@@ -108,6 +108,11 @@ class SharedBreaker:
             raise self._log_outage_and_build_open_error(error) from error
         raise self._breaker_open_error(state)
 
+    def is_free_trial(self, call: AdmittedCall) -> bool:
+        """Return whether a call is a probe whose failure is put down to the outage."""
+        open_s = call.standing.since - call.standing.opened_at
+        return call.probe is not None and open_s < self.settings.max_outage.total_seconds()
+
     def may_probe(self, state: BreakerState) -> bool:
         """Return whether a breaker that is not closed has cooled down, and has no running probe."""
         return self._store.load_document(self._state_timer_key(state)) is None
@@ -295,16 +300,21 @@ class BreakerState(msgspec.Struct, frozen=True, kw_only=True):
         turn: Increases with every change. A failure only counts in the turn in which its call began.
         timer: The name of a document that exists while the breaker cools down, or while its probe is running.
         since: The time of the change in epoch seconds, on the store's clock.
+        opened_at: When it last stopped being closed, or 0 if it is closed or release 0.8 has written the state.
     """
 
     state: State = "closed"
     turn: int = 0
     timer: str = ""
     since: float = 0.0
+    opened_at: float = 0.0
 
     def transitioned_to(self, state: State, now: float) -> BreakerState:
         """Return the next state, with a new timer."""
-        return BreakerState(state=state, turn=self.turn + 1, timer=uuid4().hex, since=now)
+        opened_at = 0.0 if state == "closed" else self.opened_at or now
+        return BreakerState(
+            state=state, turn=self.turn + 1, timer=uuid4().hex, since=now, opened_at=opened_at
+        )
 
 
 def encode_breaker_state(state: BreakerState) -> bytes:

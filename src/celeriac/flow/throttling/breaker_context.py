@@ -58,9 +58,12 @@ class breaker:  # noqa: N801 - used as a decorator and in `with`, like contextli
     def __enter__(self) -> Self:
         """Raise `BreakerOpen` if the breaker is open, or `AppError` if the current app has no plan."""
         task = current_task()
-        message = None if task is None else running_message(task.name, task.request)
+        request = None if task is None else task.request
+        message = None if task is None else running_message(task.name, request)
         flow = _current_flow_control()
-        breaker_context = flow.guard_with_breaker(self._settings, self._failure_classes, message=message)
+        breaker_context = flow.guard_with_breaker(
+            self._settings, self._failure_classes, message=message, request=request
+        )
         breaker_context.__enter__()
         _entered.set((*_entered.get(), breaker_context))
         return self

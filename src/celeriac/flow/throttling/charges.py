@@ -98,6 +98,14 @@ class PausedKey(NamedTuple):
     key: str
 
 
+class PauseScope(NamedTuple):
+    """What `pause_limit` pauses under one shared limit, or under a task's own rates: by default, and with `per_key`."""
+
+    limit: str | None
+    default: str | PausedKey | None
+    key: PausedKey | None
+
+
 class LimitPauses:
     """The pauses that tasks have set on shared limits and on keys. Its methods raise `CoordinationError`."""
 
@@ -159,8 +167,7 @@ class LimitedRun(msgspec.Struct, eq=False):
     """
 
     task: str
-    limit: str | None
-    key: PausedKey | None
+    scopes: list[PauseScope]
     charges: list[Charge]
     pauses: LimitPauses
     charged_at: float | None = None
@@ -176,6 +183,21 @@ class LimitedRun(msgspec.Struct, eq=False):
                 known=sorted(known),
                 fix="use a name from the rates of the task or of its shared limit",
             )
+
+    def find_pausable(self, limit: str | None, *, per_key: bool) -> str | PausedKey | None:
+        """Return what `pause_limit` pauses. Raises `FlowError` if the task does not have the named limit."""
+        for scope in self.scopes:
+            if limit in (None, scope.limit):
+                return scope.key if per_key else scope.default
+        if limit is None:
+            return None
+        raise FlowError(
+            "FLOW-581",
+            f'{self.task} has no shared limit named "{limit}".',
+            at="pause_limit",
+            known=[scope.limit for scope in self.scopes if scope.limit],
+            fix="use a name from the limit setting of its policy",
+        )
 
     def prepare_call(self, costs: dict[str, int]) -> list[Charge]:
         """Return the charges for one more call. The first call replaces the estimate with which the run started."""
@@ -201,7 +223,8 @@ class LimitedRun(msgspec.Struct, eq=False):
             return refusal
 
     def _find_pause(self) -> NotNow | None:
-        for subject, wait in self.pauses.find_paused(self.limit, self.key).items():
+        subjects = [subject for scope in self.scopes for subject in (scope.default, scope.key)]
+        for subject, wait in self.pauses.find_paused(*subjects).items():
             return paused_error(subject, wait)
         return None
 
@@ -246,25 +269,28 @@ def correct_cost(**costs: float) -> None:
         emit("flow", "rate.unstored", task=run.task, change="corrected cost", error=error.message)
 
 
-def pause_limit(retry_after: str | float | timedelta, *, per_key: bool = False) -> NotNow:
+def pause_limit(
+    retry_after: str | float | timedelta, *, per_key: bool = False, limit: str | None = None
+) -> NotNow:
     """Keep all tasks of the running task's shared limit from starting, for at most an hour.
+
+    A limit that has a `key` is paused only for the running task's value of it.
 
     Args:
         retry_after: Seconds, a duration such as "30s", or the value of a `Retry-After` header.
         per_key: Pause only the tasks that have the same `key`, within the shared limit or else the task's `rates`.
+        limit: Which of the task's shared limits to pause. The default is the first one in its policy.
 
     Returns:
         An exception. Raise it to run this task again after the pause, without spending a retry.
 
     Raises:
-        FlowError: If `retry_after` is invalid, or the task has no shared limit or key to pause.
+        FlowError: If `retry_after` is invalid, or the task has no such limit or key to pause.
     """
     duration = timedelta(seconds=min(max(_seconds_until(retry_after), _PAUSE_FRESH_S), _LONGEST_PAUSE_S))
     run = LIMITED_RUN.get()
     task = current_task()
-    subject = None
-    if run is not None:
-        subject = run.key if per_key else run.limit
+    subject = None if run is None else run.find_pausable(limit, per_key=per_key)
     if run is None or subject is None:
         if task is not None and not task.request.called_directly:
             raise FlowError(
@@ -289,12 +315,14 @@ def paused_error(subject: str | PausedKey, wait: timedelta) -> Blocked:
     """Return the exception that defers a task until the pause of its limit or key ends."""
     name = f'"{subject}"' if isinstance(subject, str) else f'"{subject.family}" for its key'
     duration = format_duration(timedelta(seconds=math.ceil(wait.total_seconds())))
-    return Blocked(
+    refusal = Blocked(
         "FLOW-053",
         f"a task has paused the limit {name}, which resumes in {duration}.",
         wait=wait,
         fix="no action is needed; it runs at that time",
-    ).because("rate", ends_soon=True)
+    )
+    refusal.limit = subject if isinstance(subject, str) else subject.family
+    return refusal.because("rate", ends_soon=True)
 
 
 def _seconds_until(retry_after: str | float | timedelta) -> float:

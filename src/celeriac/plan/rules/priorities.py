@@ -29,7 +29,7 @@ def warn_of_priorities_under_rates(plan: Plan, report: ProblemReport) -> None:
         # Only the holders of permits book starts under a plain rate, and permits are granted by priority.
         if not limit.rates and (limit.concurrency or 0) > 1:
             continue
-        users = {glob: policy for glob, policy in plan.tasks.items() if policy.limit == name}
+        users = {glob: policy for glob, policy in plan.tasks.items() if name in policy.limit_names}
         urgency = {glob: _urgency(plan, policy) for glob, policy in users.items()}
         if len(set(urgency.values())) < 2:
             continue

@@ -16,9 +16,11 @@ if takes_over then
   rival, holders = false, holders - 1
 end
 local is_next = was_reserved or takes_over
-if not is_next and not (is_ordered(run) and redis.call('EXISTS', called) == 1) then
-  is_next = is_first(waiting, position)
+local function is_kept_for_another()
+  if is_ordered(run) then return redis.call('EXISTS', called) == 1 end
+  return capacity == '1' and redis.call('ZCOUNT', called, now + LOST_RUN_RESERVATION + 1000, '+inf') > 0
 end
+if not is_next and not is_kept_for_another() then is_next = is_first(waiting, position) end
 if not is_next or holders >= tonumber(capacity) then
   if redis.call('EXISTS', waiting) == 1 then redis.call('HSET', runs, '', capacity) end
   if was_reserved and not rival then
