@@ -16,6 +16,9 @@ from calls.notes import is_first, note
 from celeriac.errors import CeleriacError
 
 settings.configure(
+    DATABASES={
+        "default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db", "OPTIONS": {"timeout": 60}}
+    },
     TASKS={"default": {"BACKEND": "celeriac.integrations.django.tasks.CeleriacBackend"}},
 )
 app = celeriac.create_app("celeriac.toml")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import kombu
 import sqlalchemy
 from celery import Celery, Signature, chain, chord, current_app, current_task, group
+from django.db import transaction
 
 import celeriac
 from celeriac.errors import CeleriacError, NotNow, ScheduleError
@@ -130,6 +131,11 @@ def through_outbox(call: Call) -> None:
         delay(call)
 
 
+def in_django_transaction(call: Call) -> None:
+    with transaction.atomic():
+        delay(call)
+
+
 def enqueue(call: Call) -> None:
     getattr(import_module("calls.app"), call.cell.name).enqueue(call.item)
 
@@ -199,6 +205,7 @@ WAYS = (
     Way("stock", "A call from stock Celery", from_stock_celery),
     Way("send_many", "`send_many`", lambda call: celeriac.send_many([call.signature, noop()])),
     Way("outbox", "A call inside `outbox()`", through_outbox),
+    Way("atomic", "A call inside Django's `atomic()`", in_django_transaction),
     Way("spool", "A spooled call", delay, place="offline"),
     Way(
         "beat",
