@@ -203,9 +203,7 @@ class CoordinationClaim:
 
     def _acquire_server(self, store: Coordination) -> None:
         first_version = None
-        with deadline(self._timeout_s):
-            found = store.load_document(self._owner_key)
-        owner = _decode_owner(found.value if found else b"")
+        owner = self._load_owner(store)
         while True:
             with deadline(self._timeout_s):
                 value, version = store.load_document(self._key) or (b"", ABSENT)
@@ -239,6 +237,12 @@ class CoordinationClaim:
                 return
         self.notes = {self._note: own}
         self._replace_owner(store, owner, own)
+
+    def _load_owner(self, store: Coordination) -> _Owner | None:
+        """Return the owner. Unlike `_read_owner`, this raises the store's errors, so that nothing is overwritten."""
+        with deadline(self._timeout_s):
+            found = store.load_document(self._owner_key)
+        return _decode_owner(found.value if found else b"")
 
     def _replace_owner(self, store: Coordination, owner: _Owner | None, broker: str) -> None:
         plan = self._plan
@@ -337,10 +341,13 @@ class RecordsClaim(CoordinationClaim):
         plan = self._plan
         if self._file is not None or not _has_one_broker(plan) or (noted := self._read_id()) is None:
             return
-        owner = self._read_owner()
-        if owner is not None and (error := self._judge_owner(owner, noted)):
-            raise error
-        with suppress(CeleriacError), closing(open_coordination(plan.state, plan.folder)) as store:
+        with (
+            suppress(CoordinationError, RecordsError),
+            closing(open_coordination(plan.state, plan.folder)) as store,
+        ):
+            owner = self._load_owner(store)
+            if owner is not None and (error := self._judge_owner(owner, noted)):
+                raise error
             self._replace_owner(store, owner, noted)
 
     @override
