@@ -78,7 +78,7 @@ def erase(
         erasure.run()
         if targets.is_recorder_running:
             time.sleep(_RECORDING_DELAY_S)
-            erasure.run_for_late_tasks(find_targets(plan, app, ids, key))
+            erasure.run_for_late_tasks(find_targets(plan, app, ids, key, targets))
         result = erasure.result()
         entry.outcome = f"erased {format_count(len(result.erased), 'task')}"
         if result.unreached:
@@ -149,6 +149,7 @@ class _Erasure:
             self._leave(outcome.compensating, "is running its cleanup")
             self._leave(outcome.told, "was revoked, but its message has not been removed yet")
             self._targets.gaps += outcome.unseen
+            self._targets.may_have_run |= len(outcome.withdrawn) < len(chunk)
 
     def _discard_letters(self) -> None:
         """Discard first, which releases the ordered keys and the tasks that are waiting for a replay."""

@@ -1,11 +1,28 @@
 """What an erasure has found."""
 
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import batched
+from typing import Any, NamedTuple
+
+from celeriac.message import TaskMessage
 
 _CHUNK = 500
+
+
+class StoredCall(NamedTuple):
+    """A pending message or a dead letter.
+
+    Attributes:
+        may_run: False for a letter that was replayed or discarded.
+        items: The calls of a map, as immutable signatures.
+    """
+
+    message: TaskMessage
+    canvas: Mapping[str, Any]
+    may_run: bool
+    items: list[Mapping[str, Any]]
 
 
 @dataclass
@@ -23,6 +40,8 @@ class Targets:
         parents: The task that has sent each of them, where that is known.
         claims: The uniqueness claim of each task that is waiting or dead, including the tasks that stay.
         gaps: One sentence for whatever could not be searched, or has been left out.
+        backlog: The pending messages of all tasks.
+        may_have_run: Whether one of the tasks may have run, and sent others, since the backlog was read.
         is_recorder_running: Whether runs may still be on their way to the history.
     """
 
@@ -37,6 +56,8 @@ class Targets:
     parents: dict[str, str] = field(default_factory=dict)
     claims: dict[str, str] = field(default_factory=dict)
     gaps: list[str] = field(default_factory=list)
+    backlog: list[StoredCall] = field(default_factory=list)
+    may_have_run: bool = False
     is_recorder_running: bool = False
 
     def leave(self, task_ids: Collection[str], reason: str) -> None:

@@ -3,16 +3,17 @@
 from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
-from typing import Any, NamedTuple
+from itertools import chain
+from typing import Any
 
 lazy from celery import Celery
 
 from celeriac.backends.chord_manifests import decode_header_task_ids
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.successors import all_tasks_of_canvases
-from celeriac.control.erasing.targets import Targets
+from celeriac.control.erasing.targets import StoredCall, Targets
 from celeriac.control.history import key_headers
-from celeriac.control.listing.membership import UNDECODABLE, decode_pending_messages
+from celeriac.control.listing.membership import UNSEARCHABLE, decode_pending_messages
 from celeriac.deadletters.call import UnreadableTaskCall, load_letter_call, read_canvas
 from celeriac.errors import CeleriacError, PayloadError
 from celeriac.flow.identity import key_from_task_arguments
@@ -31,32 +32,25 @@ _IS_NEEDED = (
 )
 
 
-class StoredCall(NamedTuple):
-    """A pending message or a dead letter.
-
-    Attributes:
-        may_run: False for a letter that was replayed or discarded.
-        items: The calls of a map, as immutable signatures.
-    """
-
-    message: TaskMessage
-    canvas: Mapping[str, Any]
-    may_run: bool
-    items: list[Mapping[str, Any]]
-
-
-def read_stored_calls(plan: Plan, app: Celery, targets: Targets) -> Iterator[StoredCall]:
-    """Yield every pending message and every dead letter."""
+def read_backlog(plan: Plan, app: Celery, targets: Targets) -> list[StoredCall]:
+    """Return every pending message, without its body."""
+    calls = []
     gaps: list[str] = []
     for message, body in decode_pending_messages(plan, app, gaps):
+        headers = TaskMessage(headers=message.headers)
         match body:
             case [_, kwargs, dict() as canvas]:
-                yield StoredCall(message, canvas, may_run=True, items=_items_of_map(message.name, kwargs))
+                calls.append(
+                    StoredCall(headers, canvas, may_run=True, items=_items_of_map(message.name, kwargs))
+                )
             case _:
-                yield StoredCall(message, {}, may_run=True, items=[])
-    # The search for waiting tasks has reported the other gaps.
-    if UNDECODABLE in gaps:
-        targets.gaps.append(UNDECODABLE)
+                calls.append(StoredCall(headers, {}, may_run=True, items=[]))
+    # The search for waiting tasks reports a broker that cannot be searched.
+    targets.gaps += [gap for gap in dict.fromkeys(gaps) if gap != UNSEARCHABLE]
+    return calls
+
+
+def _read_letters(plan: Plan, app: Celery) -> Iterator[StoredCall]:
     with closing(DeadLetterStore(plan.state, plan.folder)) as letters:
         page = letters.find(LetterFilter(), _PAGE)
         while page:
@@ -88,7 +82,7 @@ def examine_workflows(plan: Plan, app: Celery, targets: Targets) -> dict[str, se
     unfinished = set(targets.waiting)
     awaited: set[str] = set()
     callers = {}
-    for call in read_stored_calls(plan, app, targets):
+    for call in chain(targets.backlog, _read_letters(plan, app)):
         message = call.message
         if message.calls:
             batches[message.id] = set(message.calls)
