@@ -2,9 +2,8 @@
 
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
-would have no limit, no retry and no dead letter. It is still better than none, so an errback is left to Celery if it
-cannot be sent, or if no worker is known to consume its queue. An errback that does receive them is called as a
-function, and becomes a task if it fails (`failed_handlers`).
+would have no limit, no retry and no dead letter, so it is sent instead, and left to Celery only if that is impossible.
+An errback that does receive them is called as a function, and becomes a task if it fails (`failed_handlers`).
 
 Celery's function calls run one after another. To keep that order, each errback that is sent in place of one waits for
 the end of the previous one. The wait is limited, because that one may be paused or retried for days.
@@ -12,8 +11,8 @@ the end of the previous one. The wait is limited, because that one may be paused
 
 import logging
 import time
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from functools import partial
 from typing import Any, cast
@@ -23,8 +22,10 @@ from celery.app.task import Context
 from celery.canvas import Signature
 from celery.exceptions import Reject
 from celery.result import AsyncResult, EagerResult
+from kombu.exceptions import OperationalError
 
 from celeriac.backends.successors import all_tasks_of_canvases, first_tasks_of_canvas
+from celeriac.errors import BrokerUnavailable, CoordinationUnavailable
 from celeriac.events import emit
 from celeriac.internals.celery import is_called_as_function, wrap_errback_calls
 from celeriac.lazy_names import loaded_names
@@ -36,6 +37,7 @@ from celeriac.protocols import Args, BoundTask
 from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
 from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
+from celeriac.system.retry_queue import RetryQueue
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 lazy from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
 
@@ -48,6 +50,8 @@ _LIMIT_KEYS = ("breaker", "rate", "rates", "concurrency", "limit", "unique", "de
 #: How long an errback waits for each one that precedes it.
 _TURN_S = 60.0
 _CELERY_LOGGER = logging.getLogger("celery.backends.base")
+_OUTAGES = (OperationalError, BrokerUnavailable, CoordinationUnavailable)
+_unsent = RetryQueue("errbacks")
 
 
 def apply_policies_to_errbacks(app: Celery) -> None:
@@ -72,7 +76,10 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
             tasks.append(errback)
         else:
             fix = "link it with .si(), or give it only the task id as a parameter"
-            _warn_of_function_call(errback, _LIMIT_KEYS, fix)
+            called_as = "an errback that Celery calls as a function"
+            warn_of_unapplied_policy(
+                cast("BoundTask", errback.type), _LIMIT_KEYS, called_as=called_as, fix=fix
+            )
             handlers.append(errback)
     try:
         for handler in handlers:
@@ -103,16 +110,50 @@ def _call_handler(
 def _send_failed_call(handler: Signature, request: Context, encode: Callable[[], Args]) -> None:
     message = _message_of(handler)
     message.errback = f"{message.errback}{FAILED_SUFFIX}"
-    options = {"parent_id": request.id, "root_id": request.root_id or request.id, "add_to_parent": False}
-    # Its errors may quote an encrypted task's data, and a worker's main process has no current task to show that.
-    guard = message_guard_of(handler.app) if is_encrypted_request(request) else None
+    _send(handler, request, encode, argsrepr="(request, exc, traceback)")
+
+
+def _send(
+    errback: Signature, request: Context, args: Callable[[], Args], **options: Any
+) -> AsyncResult | None:
+    """Send an errback as a task, and return its result, or None if it cannot be sent.
+
+    A worker's main process, which sends those of a killed task, cannot wait for the end of an outage. It repeats the
+    send in the background.
+    """
+    app = errback.app
+    options |= {"parent_id": request.id, "root_id": request.root_id or request.id, "add_to_parent": False}
+    # It may carry an encrypted task's data, and a worker's main process has no current task to show that.
+    guard = message_guard_of(app) if is_encrypted_request(request) else None
+    keys = {guard.key_ring.newest} if guard and guard.has_keys else USED_KEYS.get()
+
+    def send() -> AsyncResult:
+        with USED_KEYS.set(keys):
+            return errback.apply_async(args(), **options)
+
+    def send_again() -> bool:
+        with suppress(*_OUTAGES):
+            send()
+            return True
+        return False
+
     try:
-        with USED_KEYS.set({guard.key_ring.newest}) if guard else nullcontext():
-            handler.apply_async(encode(), argsrepr="(request, exc, traceback)", **options)
+        if _is_function_call(app, errback) and not _has_worker(app, errback):
+            options["queue"] = _own_queue(app, request)
+            fix = "route it to a queue that a pool of the plan consumes"
+            called_as = "an errback whose queue has no worker"
+            warn_of_unapplied_policy(cast("BoundTask", errback.type), ["queue"], called_as=called_as, fix=fix)
+        return send()
     except Reject:
         raise  # The worker is stopping, and requeues the failed task.
     except Exception as error:
-        emit("tasks", "task.errback_unsent", task=handler.task, task_id=request.id, error=repr(error))
+        if isinstance(error, _OUTAGES) and app.loader.worker_initialized:
+            emit("tasks", "task.errback_waiting", task=errback.task, task_id=request.id, error=repr(error))
+            result: AsyncResult = errback.freeze()
+            _unsent.add(send_again)
+            return result
+        emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
+        return None
 
 
 def _errbacks_of(app: Celery, request: Any) -> list[Signature]:
@@ -146,7 +187,7 @@ def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list
     sequence: list[AsyncResult] = []
     for errback in errbacks:
         is_in_sequence = _is_function_call(app, errback)
-        result = _try_to_send(app, errback, request, sequence if is_in_sequence else [])
+        result = _send_after(errback, request, sequence if is_in_sequence else [])
         if result is None:
             unsent.append(errback)
         elif not isinstance(result, EagerResult):
@@ -160,32 +201,19 @@ def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list
     return unsent
 
 
-def _try_to_send(
-    app: Celery, errback: Signature, request: Any, earlier: list[AsyncResult]
-) -> AsyncResult | None:
+def _send_after(errback: Signature, request: Any, earlier: list[AsyncResult]) -> AsyncResult | None:
     """Send an errback as a task, to run after the `earlier` ones. Return its result, or None if that has not worked."""
-    options: dict[str, Any] = {"parent_id": request.id, "root_id": request.root_id or request.id}
     args = () if errback.immutable else (request.id,)
     if (request.delivery_info or {}).get("is_eager"):
-        return cast("AsyncResult", errback.apply(args, **options))
+        root_id = request.root_id or request.id
+        return cast("AsyncResult", errback.apply(args, parent_id=request.id, root_id=root_id))
+    options = {}
     if earlier:
         message = _message_of(errback)
         message.runs_after_failure = True
         message.until = time.time() + len(earlier) * _TURN_S
         options["after"] = earlier[-1]
-    send: Callable[..., AsyncResult] = errback.apply_async
-    options["add_to_parent"] = False
-    try:
-        if _is_function_call(app, errback) and not _has_worker(app, errback):
-            fix = "route it to a queue that a pool of the plan consumes"
-            _warn_of_function_call(errback, ("retry", *_LIMIT_KEYS), fix)
-            return None
-        return send(args, **options)
-    except Reject:
-        raise  # The worker is stopping, and requeues the failed task.
-    except Exception as error:
-        emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
-        return None
+    return _send(errback, request, lambda: args, **options)
 
 
 def _is_function_call(app: Celery, errback: Signature) -> bool:
@@ -206,6 +234,9 @@ def _has_worker(app: Celery, errback: Signature) -> bool:
     return queue.name in consumed
 
 
-def _warn_of_function_call(errback: Signature, keys: Sequence[str], fix: str) -> None:
-    called_as = "an errback that Celery calls as a function"
-    warn_of_unapplied_policy(cast("BoundTask", errback.type), keys, called_as=called_as, fix=fix)
+def _own_queue(app: Celery, request: Context) -> str:
+    """Return a queue of this worker, which is where Celery would call an errback. It prefers that of the request."""
+    consumed = list(app.amqp.queues.consume_from)
+    delivery: dict[str, Any] = request.delivery_info or {}
+    source = delivery.get("routing_key")
+    return str(source if source in consumed else consumed[0])
