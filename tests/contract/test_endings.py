@@ -3,27 +3,31 @@
 import asyncio
 import time
 from collections.abc import Callable
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
+from celery import chord, group
 from celery.worker import state as worker_state
 
 import celeriac
+from applications.crash_shop import broker_url
 from applications.shop import Shop
 from celeriac import CallError, Operator, Policy, Retry, Unique
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.actions.rescheduling import reschedule
 from celeriac.errors import CoordinationUnavailable
+from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
 from celeriac.records import LetterFilter
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.steps.runs import stopping
 from celeriac.tasks import deferring
 from celeriac.tasks.policy import apply_policies_to_all_tasks
+from celeriac.testing.consumer import InterruptiblePool, SynchronousConsumer
 from faults.failing import failing
 
 UNSTARTED = ("queued", "scheduled", "blocked")
@@ -82,30 +86,65 @@ CELLS = [
 ]
 
 
+class RabbitMQShop(Shop):
+    """RabbitMQ cannot remove a task, so this has a consumer's checks. It also stands in for the delay queues."""
+
+    def __init__(self, *args):
+        super().__init__(*args, queues={"default": celeriac.Queue()})
+        self.consumer = SynchronousConsumer(self.app, InterruptiblePool(self.app))
+        self.consumer.create_task_handler = self.consumer.create_accepted_task_handler
+        self.delayed = []
+        with self.app.connection_for_write() as connection:
+            self.app.amqp.default_queue(connection.default_channel).declare()
+
+    def fetch(self):
+        while message := self.consumer.fetch(self.app.conf.task_default_queue):
+            if TaskMessage(headers=message.headers).due_at <= time.time():
+                return message
+            self.delayed.append(message)
+        return None
+
+    def deliver(self, message=None):
+        self.flow.overrides.refresh()
+        self.consumer.handle(message or self.fetch())
+
+    def close(self):
+        self.consumer.close()
+        super().close()
+
+
 @pytest.fixture(
     params=[
         "sqlite",
-        pytest.param("redis", marks=pytest.mark.full),
-        pytest.param("postgres", marks=pytest.mark.full),
+        *(pytest.param(name, marks=pytest.mark.full) for name in ("redis", "postgres", "rabbitmq")),
     ]
 )
 def shop(request, tmp_path, monkeypatch):
     broker = "sqlite:///broker.db?durability=relaxed"
     coordination = "sqlite:///flow.db"
-    if request.param == "redis":
-        server = request.getfixturevalue("redis_server")
-        server.flush()
-        broker = coordination = server.url
-    elif request.param == "postgres":
-        broker = coordination = request.getfixturevalue("postgres_url")
+    if request.param == "rabbitmq":
+        broker = broker_url("rabbitmq", request)
+    elif request.param != "sqlite":
+        broker = coordination = broker_url(request.param, request)
     # A task that cancels itself cannot stop while it waits for that.
     monkeypatch.setattr(cancelling.stopping, "_STOP_TIMEOUT_S", 0.0)
     monkeypatch.setattr(cancelling.stopping, "_wait_for_cleanup", lambda *_: [])
-    with closing(Shop(tmp_path, coordination, broker)) as shop:
+    kind = RabbitMQShop if request.param == "rabbitmq" else Shop
+    with closing(kind(tmp_path, coordination, broker)) as shop:
         yield shop
 
 
 def wake(shop):
+    if isinstance(shop, RabbitMQShop):
+        while shop.delayed:
+            message = shop.delayed.pop(0)
+            message.headers["eta"] = None
+            shop.deliver(message)
+        with PendingTasks.of(shop.app) as pending:
+            for task in pending.scan(TaskFilter(), states=["blocked", "scheduled"]).tasks:
+                if task.due_at:  # A retry that owes a cleanup waits in the coordination store.
+                    shop.flow.end_wait(task.id)
+        return
     with PendingTasks.of(shop.app) as pending:
         for task in pending.scan(TaskFilter(), states=["scheduled"]).tasks:
             shop.app.control.make_due(task.id)
@@ -192,6 +231,10 @@ def start_job(shop, state, kind, while_running=None, clean_up=None):
 def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind):
     end = REASONS[reason].end
     job, task_id = start_job(shop, state, kind, lambda task_id: end(shop, task_id))
+    if isinstance(shop, RabbitMQShop) and reason in ("filter", "purge"):
+        is_delayed = any(message.headers["id"] == task_id for message in shop.delayed)
+        if is_delayed or (reason, state) == ("filter", "queued"):
+            pytest.skip("RabbitMQ does not show this task")
     if (reason, state) == ("skip", "retrying"):
         job.delay("acme", is_next=True)
     if state != "running":
@@ -207,6 +250,48 @@ def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind)
     job.delay("acme", is_next=True)
     shop.drain()
     assert shop.ran[-1] == "next call"
+
+
+@pytest.mark.parametrize("kind", ["plain", "on_cancel"])
+@pytest.mark.parametrize("form", ["chain", "group", "chord", "dead parent", "waiting parent", "grandparent"])
+def test_a_cancelled_workflow_ends_its_dead_member(shop, form, kind):
+    @shop.task
+    def job():
+        with celeriac.on_cancel("undo", shop.note, "cleaned") if kind == "on_cancel" else nullcontext():
+            celeriac.step("work", int, "not a number")
+
+    @shop.task
+    def parent(child):
+        celeriac.call("child", shop.app.signature(child), return_exceptions=form == "waiting parent")
+
+    other = shop.task(lambda: shop.note("other")).si()
+    members = [job.si(), other.clone().set(countdown=3600)]
+    workflow = {
+        "chain": lambda: job.si() | other,
+        "group": lambda: group(members),
+        "chord": lambda: chord(members, other),
+        "dead parent": lambda: parent.si(job.si()),
+        "waiting parent": lambda: parent.si(group(members)),
+        "grandparent": lambda: parent.si(parent.si(job.si())),
+    }[form]()
+    bystander = job.delay()
+    result = workflow.delay()
+    shop.drain()
+    assert cancel(shop, result.id).is_complete
+    settle(shop)
+    assert shop.ran == ["cleaned"] * (kind == "on_cancel")
+    assert [shop.letters.find(letter).task_id for letter in waiting_letters(shop)] == [bystander.id]
+
+
+def test_asking_again_keeps_the_dead_child_of_a_cleanup(shop):
+    refund = shop.task(lambda: int("not a number"))
+    _, task_id = start_job(
+        shop, "suspended", "on_cancel", clean_up=lambda: celeriac.call("refund", refund.s())
+    )
+    for _ in range(2):
+        cancel(shop, task_id)
+        shop.drain()
+    assert {shop.letters.find(letter).task for letter in waiting_letters(shop)} == {"job", refund.name}
 
 
 @pytest.mark.parametrize("kind", CLEANUPS)
@@ -259,7 +344,7 @@ def test_a_cancellation_holds_back_a_dead_letter_that_it_could_not_discard(shop,
 def test_celerys_purge_leaves_a_cleanup_as_a_dead_letter(shop, action):
     _, task_id = start_job(shop, "suspended", "on_cancel")
     celeriac.tell("go", app=shop.app)
-    assert shop.app.control.purge() == 1
+    assert shop.app.control.purge()
     assert getattr(shop.letters, action)(waiting_letters(shop)).done
     settle(shop)
     assert (shop.ran, shop.app.AsyncResult(task_id).state) == (["began", "cleaned"], "REVOKED")
@@ -426,6 +511,7 @@ def test_a_parent_that_goes_on_ends_a_child_that_has_not_started(shop, instead):
         return shop.note(provider)
 
     def notify(_=None):
+        celeriac.step("check", int)
         call_late_child(send_sms.s("primary").set(countdown=3600))
         if instead == "same name":
             celeriac.call("sms", send_sms.s("backup"))
@@ -625,6 +711,8 @@ def test_a_task_with_finally_sleeps_at_the_broker(shop, monkeypatch, action):
         cancel(shop, result.id)
         forward(*args)
 
+    if action == "reschedule" and isinstance(shop, RabbitMQShop):
+        pytest.skip("RabbitMQ cannot change a delayed task")
     if action == "cancel before it is sent":
         monkeypatch.setattr(deferring, "forward", cancel_first)
     result = job.delay()

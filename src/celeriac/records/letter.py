@@ -117,6 +117,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
         task: A pattern for the task name, with * and ?.
         died_before: The exclusive upper bound of the failure time, in epoch seconds.
         died_after: The inclusive lower bound of the failure time.
+        edited_after: Only the dead letters that were edited after this time.
         replay_of: The id of the dead letter whose replay failed again.
         mentions: Text in the message, such as the id of its group or of a later step.
         fault: A fault id from `fault_id`, with or without the traceback.
@@ -135,6 +136,7 @@ class LetterFilter(msgspec.Struct, frozen=True, kw_only=True):
     states: tuple[State, ...] | None = None
     died_before: float | None = None
     died_after: float | None = None
+    edited_after: float | None = None
     replay_of: str | None = None
     mentions: str | None = None
     fault: str | None = None

@@ -1,6 +1,7 @@
 """Cancels what an id stands for: a task, or the unfinished tasks of a chain, a group or a chord."""
 
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 
 import msgspec
 from celery.states import READY_STATES, SUCCESS
@@ -12,17 +13,18 @@ from celeriac.control.acting import audited_action, describe_by_id_or_count
 from celeriac.control.cancelling.lookups import find_held_tasks, read_result_state
 from celeriac.control.cancelling.on_workers import WorkerReplies, cancel_on_workers
 from celeriac.control.cancelling.results import CancelResult, with_missed_children
-from celeriac.control.cancelling.stopping import end_calls
+from celeriac.control.cancelling.stopping import end_calls, ending_children
+from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.control.explaining.results import read_backend_result
 from celeriac.control.fleet.worker_queries import open_remote_control
-from celeriac.control.listing.following import follow_ids
+from celeriac.control.listing.following import CanvasTasks, follow_ids
 from celeriac.control.listing.membership import UNDECODABLE, UNSEARCHABLE
+from celeriac.errors import RecordsError
 from celeriac.flow import get_flow_control
 from celeriac.flow.interventions.revocations import marker_of, store_cancellations
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.schedule.sending import has_result_backend
-from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
 
 #: A canvas advances while it is being searched, so one search can miss a task that is being sent.
@@ -44,14 +46,14 @@ def cancel(
     with (
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
         PendingTasks(plan, lambda: app) as pending,
-        noting_missed_children() as missed,
+        ending_children(plan, app) as missed,
     ):
         cancelled = end_calls(plan, app, pending, ids, abandon_cleanup=abandon_cleanup)
         if follows:
             cancelled = _cancel_canvases(plan, app, pending, cancelled, abandon_cleanup=abandon_cleanup)
         verb = "cancelled" if cancelled.is_count_exact else "cancelled at least"
         entry.outcome = f"{verb} {format_count(cancelled.count, 'task')}"
-        return with_missed_children(cancelled, missed)
+    return with_missed_children(cancelled, missed)
 
 
 def revoke_unsent_steps(plan: Plan, app: Celery, ids: Iterable[str]) -> None:
@@ -81,11 +83,12 @@ def _cancel_canvases(
     on_workers = WorkerReplies({}, [])
     if not pending.broker.admin.is_searchable:
         on_workers = cancel_on_workers(plan, app, names)
+    dead, letter_gaps = _find_dead_members(plan, app, names)
     for _ in range(_CANVAS_SEARCHES):
         found, gaps = follow_ids(plan, app, names)
         sent: set[str] = set()
         unsent: set[str] = set()
-        for name, tasks in (*found.items(), *on_workers.held.items()):
+        for name, tasks in (*found.items(), *on_workers.held.items(), *dead.items()):
             if tasks.sent or name not in result.ended:
                 members.setdefault(name, set()).update(tasks.sent, tasks.unsent)
                 sent |= tasks.sent
@@ -106,6 +109,7 @@ def _cancel_canvases(
     followed = {name for name, ids in members.items() if ids & cancelled}
     recognized = [name for name in result.unknown if name in members]
     ended = [*result.ended, *recognized]
+    gaps += letter_gaps
     if not on_workers.warnings:
         gaps = [gap for gap in gaps if gap != UNSEARCHABLE]
     may_have_missed_members = followed and set(gaps) - {UNDECODABLE}
@@ -122,6 +126,18 @@ def _cancel_canvases(
         is_complete=result.is_complete and not may_have_missed_members,
         is_count_exact=pending.broker.admin.is_searchable or not result.count,
     )
+
+
+def _find_dead_members(
+    plan: Plan, app: Celery, names: Sequence[str]
+) -> tuple[dict[str, CanvasTasks], list[str]]:
+    """Return the dead tasks of each canvas, and a sentence if they could not be searched."""
+    try:
+        with closing(DeadLetterService(plan, lambda: app)) as letters:
+            members = letters.find_members(set(names))
+    except RecordsError as error:
+        return {}, [f"The dead letters were not searched: {error.message}"]
+    return {name: CanvasTasks(sent=ids) for name, ids in members.items()}, []
 
 
 def _terminate(plan: Plan, app: Celery, ids: Sequence[str]) -> list[str]:

@@ -11,12 +11,12 @@ from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling.cleanups import sparing_cleanups
 from celeriac.control.cancelling.lookups import find_search_failure, get_queue_report
 from celeriac.control.cancelling.results import PurgeResult, with_missed_children
+from celeriac.control.cancelling.stopping import ending_children
 from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.units import format_count
 
 
@@ -46,22 +46,27 @@ def purge(
     app: Celery,
     queue: str,
     on_progress: Callable[[int], object] = lambda count: None,
+    *,
+    sent_before: float | None = None,
 ) -> PurgeResult:
     """Remove all tasks of a queue that no worker is holding, from every store, and record them as revoked.
 
     Messages that cannot be revoked are deleted from the broker without a result. SQS keeps its delayed tasks.
-    A task that owes a cleanup stays, and runs only that.
+    A task that owes a cleanup stays, and runs only that. So do those that were sent after `sent_before`, and messages
+    that are not tasks, unless the broker can only remove everything.
 
     Raises:
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
         CoordinationError: If the coordination store is unavailable.
     """
     before = get_purgeable_queue_report(plan, app, queue)
+    can_select = capabilities_of(plan.broker).withdraws
+    choice = TaskFilter(sent_before=sent_before if can_select else None)
     with (
         audited_action(plan, "purge", f"queue {queue}") as entry,
         PendingTasks(plan, lambda: app) as pending,
-        noting_missed_children() as missed,
-        sparing_cleanups(app, pending, TaskFilter(), queue) as removable,
+        ending_children(plan, app) as missed,
+        sparing_cleanups(app, pending, choice, queue) as removable,
     ):
         removal = pending.remove(removable, queue, on_progress)
         gaps, broker_gap = (
@@ -70,7 +75,7 @@ def purge(
         )
         revoked = len(removal.ids)
         deleted = 0
-        has_spared_messages = removable.spared and capabilities_of(plan.broker).withdraws
+        has_spared_messages = can_select and removable != TaskFilter()
         if (broker_gap is None or broker_gap.is_unsupported) and not has_spared_messages:
             remaining = pending.broker.purge_queue(queue)
             revoked += remaining.revoked

@@ -21,7 +21,7 @@ from celeriac.control.acting import (
     require_permission,
 )
 from celeriac.control.deadletters.discarding import LetterDiscarder
-from celeriac.control.deadletters.family import children_first, read_newest_letters
+from celeriac.control.deadletters.family import children_first, is_trusted, read_newest_letters
 from celeriac.control.deadletters.lookup import get_letter_or_raise, get_waiting_letter_or_raise
 from celeriac.control.deadletters.ordered_keys import continue_ordered_keys
 from celeriac.control.deadletters.replayer import DeadLetterReplayer
@@ -37,11 +37,12 @@ from celeriac.deadletters import (
     load_call_or_empty,
     load_letter_call,
 )
-from celeriac.deadletters.call import decode_message, load_message
+from celeriac.deadletters.call import decode_message, load_message, read_canvas
 from celeriac.deadletters.edit import changed_paths
 from celeriac.errors import BrokerError, CeleriacError, LetterError, PayloadError
 from celeriac.internals.python import cached_property
 from celeriac.internals.sending import describe_argument_mismatch
+from celeriac.message.canvas import canvas_ids_of_task
 from celeriac.message.pickled import has_packed_form, may_be_pickled
 from celeriac.message.stubs import has_stored_body
 from celeriac.plan import Plan
@@ -507,6 +508,30 @@ class DeadLetterService:
                 task_id = str(letters[letter_id].task_id)
                 outcomes[task_id] = outcomes.get(task_id) or error
         return outcomes
+
+    def find_members(self, canvas_ids: set[str]) -> dict[str, set[str]]:
+        """Return the tasks with a waiting letter that belong to each of these chains, groups or chords."""
+        wanted = LetterFilter(states=("waiting",))
+        members: dict[str, set[str]] = {}
+        # The database cannot search a body that is encrypted or compressed.
+        page = self.page(wanted, _PAGE_SIZE)
+        while page:
+            for letter in filter(is_trusted, page):
+                body = ((), {}, read_canvas(letter, self._app))
+                for name in canvas_ids & canvas_ids_of_task(letter.headers, body):
+                    members.setdefault(name, set()).add(str(letter.task_id))
+            page = self.page(wanted, _PAGE_SIZE, page[-1])
+        return members
+
+    def require_unedited(self, wanted: LetterFilter, since: float | None) -> None:
+        """Raise `LetterError` if one of the letters was edited after a form has shown it, at the time `since`."""
+        if since is not None and self.count(replace(wanted, states=OPEN, edited_after=since)):
+            raise LetterError(
+                "LETTER-840",
+                "A task was edited after this form was opened. Nothing was changed.",
+                fix="reload the page, and review its arguments",
+                is_outdated=True,
+            )
 
     def failure_groups(
         self, limit: int = 50, *, steps: int = 0, step_s: float = 3600.0
