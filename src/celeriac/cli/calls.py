@@ -1,6 +1,5 @@
 """Command-line options for editing a task's arguments."""
 
-import json
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -10,6 +9,7 @@ from celeriac.cli.letters import require_type
 from celeriac.cli.output import combine_options
 from celeriac.redaction import shell_quote
 lazy from celeriac.deadletters import CallEdit, DecodedCall, parse_path_value_pairs
+lazy from celeriac.message.limits import parse_json
 
 #: The options that `call_edit_from_options` reads.
 add_call_edit_options = combine_options(
@@ -67,6 +67,6 @@ def _parse_json_option(option: str, text: str | None, kind: type) -> Any:
     if text is None:
         return None
     try:
-        return require_type(json.loads(text), kind)
+        return require_type(parse_json(text), kind)
     except (ValueError, TypeError) as error:
         raise click.BadParameter(f"not a JSON {kind.__name__}: {error}", param_hint=option) from error
