@@ -129,7 +129,7 @@ def _send(
 
     def send() -> AsyncResult:
         with USED_KEYS.set(keys):
-            return errback.apply_async(args(), **options)
+            return cast("AsyncResult", errback.apply_async(args(), **options))
 
     def send_again() -> bool:
         with suppress(*_OUTAGES):

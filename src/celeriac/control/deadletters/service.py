@@ -517,7 +517,7 @@ class DeadLetterService:
         page = self.page(wanted, _PAGE_SIZE)
         while page:
             for letter in filter(is_trusted, page):
-                body = ((), {}, read_canvas(letter, self._app))
+                body: object = ((), {}, read_canvas(letter, self._app))
                 for name in canvas_ids & canvas_ids_of_task(letter.headers, body):
                     members.setdefault(name, set()).add(str(letter.task_id))
             page = self.page(wanted, _PAGE_SIZE, page[-1])
