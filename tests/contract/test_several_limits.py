@@ -144,6 +144,27 @@ def test_a_call_that_waits_for_the_rate_of_its_key_holds_no_other_permit(open_ca
     assert calls.waiting() == {("api", "x"): 2}
     task = calls.operator.find(calls.ids["ax2"]).task
     assert (task.blocked_by, task.key) == ("api", "x")
+    assert '"api" for key x' in explain(calls.plan, calls.app, task.id).sentence
+
+
+def test_the_items_of_a_map_have_their_own_keys(open_calls):
+    calls = open_calls({"api": SharedLimit(rate="1/h", key="account")})
+    calls.work.starmap([("ax1", "a", "x"), ("ay2", "a", "y"), ("ax3", "a", "x")]).delay()
+    assert calls.run() == "ax1 ay2"
+
+
+@pytest.mark.parametrize("rate", [{"rate": "1/h"}, {"rates": {"requests": "1/h"}}], ids=str)
+def test_erasing_the_key_of_a_limit_removes_its_calls_and_its_use_of_the_rate(open_calls, rate):
+    calls = open_calls({"api": SharedLimit(key="account", **rate)}, key="tenant")
+    calls.actions["ax1"] = lambda: 1 / 0
+    calls.send("ax1 bx2 by3 by4")
+    assert calls.run() == "ax1 by3"
+    calls.letter()
+    erasure = calls.operator.erase(key="x")
+    assert set(erasure.erased) == {calls.ids["ax1"], calls.ids["bx2"]}
+    assert any("key of a shared limit" in gap for gap in erasure.unreached)
+    calls.send("cx5")
+    assert calls.run() == "cx5"
 
 
 def test_a_budget_is_not_spent_on_a_call_that_another_limit_defers(open_calls):

@@ -86,12 +86,16 @@ def erase_rates(context: FlowContext, app: Celery, targets: Targets) -> None:
     limits = TaskLimitResolver(context)
     for task, key in product(list(app.tasks), targets.keys):
         policy = effective_task_policy(context.plan, app, task)
-        rate = limits.task_rate_limit(policy, task, key) if policy.key else None
-        if isinstance(rate, SharedLedger):
-            update_document(context.store, rate.name, lambda stored: stored, AT_ONCE)
-        elif rate is not None:
-            for callers in in_chunks(targets.erasable()) or [()]:
-                context.store.delete_rate(rate.key, callers)
+        shared = limits.shared_rate_limits(policy, key, dict.fromkeys(policy.limit_names, key))
+        rates = [rate for name, rate in shared.items() if limits.counts_by_key(name)]
+        if policy.key and (own := limits.task_rate_limit(policy, task, key)):
+            rates.append(own)
+        for rate in rates:
+            if isinstance(rate, SharedLedger):
+                update_document(context.store, rate.name, lambda stored: stored, AT_ONCE)
+            else:
+                for callers in in_chunks(targets.erasable()) or [()]:
+                    context.store.delete_rate(rate.key, callers)
 
 
 def delete_expired_rows(context: FlowContext) -> None:

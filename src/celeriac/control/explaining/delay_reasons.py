@@ -11,6 +11,8 @@ from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import CeleriacError
 from celeriac.flow import FlowControl
 from celeriac.flow.merging.batches import find_batch_id_of_call
+from celeriac.flow.throttling.ledger import SharedLedger
+from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
 from celeriac.runtime import effective_task_policy
@@ -24,25 +26,29 @@ class RateReservation(NamedTuple):
         rate: The rate, as written in the plan.
         due_at: When the task may run, in epoch seconds. None if it is waiting for something else.
         unseen: The error message, if the coordination store was unavailable.
+        key: The task's key in the shared limit that has deferred it.
     """
 
     rate: str
     due_at: float | None = None
     unseen: str | None = None
+    key: str = ""
 
 
-def find_rate_limit_reservation(
-    plan: Plan, app: Celery, task: str | None, task_id: str, key: str = ""
-) -> RateReservation | None:
-    """Return a task's reservation, or None if it has no rate limit. `key` is the value of its limit key."""
-    policy = effective_task_policy(plan, app, task)
-    if not task:
+def find_rate_limit_reservation(plan: Plan, app: Celery, task: PendingTask) -> RateReservation | None:
+    """Return a task's reservation, or None if it has no rate limit."""
+    policy = effective_task_policy(plan, app, task.task)
+    if not task.task:
         return None
     rate_text = policy.rate
     try:
         with closing(open_coordination(plan.coordination, plan.folder)) as store:
-            rates = FlowControl(plan, store).task_rate_limits(policy, task, key)
-            waits = [(rate.time_until_reservation(task_id), rate.rate_text) for rate in rates]
+            flow = FlowControl(plan, store)
+            if task.reason == "rate" and task.blocked_by in policy.limit_names:
+                shared = flow.rules.shared_rate_limits(policy, task.key, task.limit_keys)
+                return _reservation_in_limit(task, shared.get(task.blocked_by))
+            rates = flow.task_rate_limits(policy, task.task, task.key, task.limit_keys)
+            waits = [(rate.time_until_reservation(task.id), rate.rate_text) for rate in rates]
     except CeleriacError as error:
         return None if rate_text is None else RateReservation(rate_text, unseen=error.message)
     known = [(wait, rate_text) for wait, rate_text in waits if wait is not None]
@@ -50,6 +56,14 @@ def find_rate_limit_reservation(
         wait, rate_text = max(known)
         return RateReservation(rate_text, time.time() + wait.total_seconds())
     return RateReservation(waits[0][1]) if waits else None
+
+
+def _reservation_in_limit(
+    task: PendingTask, rate: SharedRateLimiter | SharedLedger | None
+) -> RateReservation:
+    """Describe a wait for the shared limit that has deferred a task. One without a rate has been paused."""
+    text = f'"{task.blocked_by}"' if rate is None else f'{rate.rate_text} in "{task.blocked_by}"'
+    return RateReservation(text, task.due_at, key=task.key)
 
 
 def find_blocking_breaker(plan: Plan, app: Celery, task: PendingTask) -> BreakerReport | None:

@@ -214,9 +214,8 @@ def describe_queued_task(  # noqa: PLR0911 - one for each kind of wait
         sentence = f"{name} {WAITS_FOR_DEPLOY}. It returns to queue {queue} in a few seconds."
         return "waiting", sentence + obstacle, next_step or FINISH_THE_DEPLOY
     elif place is not None and place.due_at is not None:
-        sentence = (
-            f"{name} is waiting until {format_local_time(place.due_at)} for the rate limit of {place.rate}."
-        )
+        rate = f"{place.rate} for key {place.key}" if place.key else place.rate
+        sentence = f"{name} is waiting until {format_local_time(place.due_at)} for the rate limit of {rate}."
         return verdict, sentence + obstacle, next_step
     elif outcome.state == "RETRY":
         sentence = f"{name} failed and is waiting {due} to be retried."

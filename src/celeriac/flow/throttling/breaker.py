@@ -214,7 +214,10 @@ class SharedBreaker:
         if not self._write_state_if_unchanged(version, opened):
             return
         cool_down_s = settings.cool_down.total_seconds()
-        emit("flow", "breaker.opened", breaker=self._label, failures=failures, cool_down_s=cool_down_s)
+        if current.state == "probing":
+            emit("flow", "breaker.reopened", breaker=self._label, cool_down_s=cool_down_s)
+        else:
+            emit("flow", "breaker.opened", breaker=self._label, failures=failures, cool_down_s=cool_down_s)
         self._add_to_index()
 
     def _add_to_index(self) -> None:
