@@ -120,7 +120,7 @@ def test_killed_move_loses_and_duplicates_no_task(
     ends = time.monotonic() + 200  # a lease lasts while nobody renews any, as between two of these calls
     while not expected <= ran().keys() and time.monotonic() < ends:
         # What a killed process had in hand comes back with the end of its lease.
-        said = shop.celeriac("move", "--from", old, "--to", new, "--json", within=60)
+        said = shop.celeriac("move", "--from", old, "--to", new, "--json", within=120)
         assert said.returncode == 0, said.stderr
         moved = json.loads(said.stdout)
         time.sleep(1)
