@@ -59,13 +59,17 @@ def printed(project, program):
 def test_first_send_loads_no_driver_and_no_operator(project):
     loaded = printed(project, f"{SEND}print(*sys.modules)")
     assert "celeriac.transports.sqlite" in loaded
-    assert loaded & {"redis", "psycopg", "boto3", "sqlalchemy", "celeriac.control"} == set()
+    assert (
+        loaded & {"redis", "psycopg", "boto3", "sqlalchemy", "celeriac.control", "celeriac.flow.control"}
+        == set()
+    )
 
 
 def test_help_loads_no_app_and_no_store(project):
     loaded = printed(project, HELP)
     assert "click" in loaded
     assert loaded & {"celeriac.app", "celeriac.control.operator", "celery.app", "sqlalchemy"} == set()
+    assert sum(name.startswith("celeriac") for name in loaded) <= 19
 
 
 def test_freezing_time_after_a_send_loads_nothing_of_ours(project):

@@ -17,10 +17,23 @@ def ship():
     pass
 
 ship.delay()
+ship.apply_async(countdown=1, headers={"tenant": "a"})
+app.send_task("shop.ship")
 print(*sys.modules)
 """
 #: Modules that a sender omits, and that a pool process may need.
-PRELOADED_BY_WORKERS = {"celeriac.pending.results", "celeriac.schedule"}
+PRELOADED_BY_WORKERS = {
+    "celeriac.flow.control",
+    "celeriac.pending.results",
+    "celeriac.publish.draining",
+    "celeriac.records",
+    "celeriac.schedule",
+    "celeriac.steps.runs",
+    "celeriac.streams",
+    "celeriac.tasks.running",
+}
+#: The number of Celeriac's own modules that these sends may load, with a margin of about 5%.
+MODULE_BUDGET = 330
 UNUSED_PACKAGES = {
     *(
         "alembic",
@@ -66,6 +79,7 @@ def test_a_first_send_to_redis_imports_no_unused_package(redis_server: RedisServ
     imported = set(subprocess.check_output(command, cwd=tmp_path, text=True).split())
     assert "celeriac.transports.redis" in imported
     assert not imported & UNUSED_PACKAGES
+    assert sum(name.startswith("celeriac") for name in imported) <= MODULE_BUDGET
 
 
 def test_a_worker_imports_what_senders_omit_before_its_pool_forks(tmp_path: Path) -> None:
