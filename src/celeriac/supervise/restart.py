@@ -1,11 +1,14 @@
 """The files through which `celeriac restart` sends a request to `celeriac up` and follows its progress.
 
-The command writes a request, and deletes it when it exits. The supervisor polls for requests and writes a status with
-the same id. It stops before the next worker if the request has been deleted.
+The command writes a request, announces it with a signal, and deletes it when it exits. The supervisor writes a status
+with the same id. It stops before the next worker if the request has been deleted.
 """
 
+import os
+import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from uuid import uuid4
 
@@ -17,6 +20,8 @@ from celeriac.system import private_files
 from celeriac.system.locks import hold_file_lock
 
 POLL_S = 0.2
+#: How long the supervisor takes to find a request whose signal has not reached it, as from another container.
+UNANNOUNCED_S = 5.0
 _LOCK, _REQUEST, _STATUS = "restart.lock", "restart-request.json", "restart-status.json"
 _ACCEPT_TIMEOUT_S = 30.0
 
@@ -79,6 +84,9 @@ class RestartRequestAndStatusFiles:
                     "UP-074", "another `celeriac restart` is in progress.", fix="wait for it to finish"
                 )
             private_files.replace_file_atomically(self.folder / _REQUEST, msgspec.json.encode(request))
+            with suppress(OSError):
+                # A process ignores this signal by default, so it cannot harm an earlier release's supervisor.
+                os.kill(request.supervisor_pid, signal.SIGURG)
             try:
                 error = self._follow_restart_progress(request, on_progress)
             finally:

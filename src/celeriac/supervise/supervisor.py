@@ -27,7 +27,13 @@ from celeriac.supervise.child import (
 from celeriac.supervise.instance import SupervisorLock
 from celeriac.supervise.output import PrefixedOutput
 from celeriac.supervise.process import SupervisedProcess
-from celeriac.supervise.restart import POLL_S, RestartRequest, RestartRequestAndStatusFiles, RestartStatus
+from celeriac.supervise.restart import (
+    POLL_S,
+    UNANNOUNCED_S,
+    RestartRequest,
+    RestartRequestAndStatusFiles,
+    RestartStatus,
+)
 from celeriac.system.deadlines import start_call
 from celeriac.system.death_log import DeathLog
 from celeriac_probe import heartbeats
@@ -112,6 +118,7 @@ class Supervisor:
         self._since = time.time()
         self._supervised: list[SupervisedProcess] = []
         self._stopping = asyncio.Event()
+        self._restart_announced = asyncio.Event()
         self._forced = False
         self._has_deadline = kill_timeout_s() < math.inf
         self._announcing: asyncio.Task[None] | None = None
@@ -135,6 +142,7 @@ class Supervisor:
             signal.SIGTERM: self._stopping.set,
             signal.SIGHUP: self._stopping.set,
             signal.SIGQUIT: self._interrupt_tasks,
+            signal.SIGURG: self._restart_announced.set,
         }
         for number, handler in handlers.items():
             loop.add_signal_handler(number, handler)
@@ -439,7 +447,9 @@ class Supervisor:
     async def _handle_restart_requests(self) -> None:
         last_id = None
         while True:
-            await asyncio.sleep(POLL_S)
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._restart_announced.wait(), UNANNOUNCED_S)
+            self._restart_announced.clear()
             request = self._restart_files.read_request()
             if request is None or request.id == last_id or request.supervisor_pid != os.getpid():
                 continue
