@@ -4,6 +4,7 @@ import logging
 import os
 import socket
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any
@@ -13,6 +14,9 @@ from celeriac.events import emit
 from celeriac.system.janitor import Chore, get_janitor
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.lease_timing import LeaseTiming
+
+#: An event loop that has run within this share of a tick has been woken by something other than the previous tick.
+_RECENT_SHARE = 0.9
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +34,7 @@ class Lease(ABC):
     Attributes:
         timing: When to renew the lease, and when to give it up.
         waker: Wakes this process's event loop.
+        loop_ran_at: The monotonic time of that loop's latest iteration.
     """
 
     waker: Any
@@ -44,6 +49,7 @@ class Lease(ABC):
         self._is_closed = False
         self._chores: tuple[Chore, ...] = ()
         self._is_idle = False
+        self.loop_ran_at = 0.0
         self._loop = BackgroundLoop(
             "lease",
             self._run_lease_upkeep,
@@ -111,7 +117,9 @@ class Lease(ABC):
             self._renew_and_reap_if_due()
         finally:
             # The event loop needs no timer of its own to poll and to check its connections.
-            self.waker.wake(is_news=False)
+            tick_s = self.timing.idle_tick_s if self._is_idle else self.timing.tick_s
+            if time.monotonic() - self.loop_ran_at > tick_s * _RECENT_SHARE:
+                self.waker.wake(is_news=False)
         # Set the flag first, so that a fetch during the tick is not missed.
         self._is_idle = True
         if self._on_tick():

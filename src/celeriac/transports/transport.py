@@ -233,6 +233,8 @@ class LeasingTransport(EventLoopTransport):
         self._check_failover_at = time.monotonic() + _FAILOVER_CHECK_S
 
     def _deliver_available_messages(self) -> int:
+        if self.lease is not None:
+            self.lease.loop_ran_at = time.monotonic()
         if self._has_failover and not self.reaches_server:
             self._disconnect_if_failover_is_up()
         # Deliver broadcasts first, so that a task that was sent after its revocation cannot run before it.

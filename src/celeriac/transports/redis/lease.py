@@ -204,7 +204,10 @@ class Lease(lease.Lease):
         return reply
 
     def _renew_and_reap_if_due(self) -> None:
-        if time.monotonic() - self._renewed_at >= self.timing.reap_every_s:
+        # A renewal also reports the running tasks.
+        is_idle = self._is_idle and not (self._reported_running or self._running())
+        every_s = self.timing.idle_reap_every_s if is_idle else self.timing.reap_every_s
+        if time.monotonic() - self._renewed_at >= every_s:
             self._renew_all_queue_leases()
 
     def _renew_all_queue_leases(self) -> None:
