@@ -106,8 +106,13 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._default_action = None
         if is_set(app.conf, CANCEL_ON_CONNECTION_LOSS):
             self._default_action = "stop" if app.conf[CANCEL_ON_CONNECTION_LOSS] else "continue"
-        self._permits.start()
-        self._loop.start()
+        if self._has_processes:
+            self._loop.run_on_demand(self._has_work, validity_s() * _IDLE_CHECK_EVERY)
+        else:
+            self._loop.start()
+
+    def _has_work(self) -> bool:
+        return bool(state.active_requests or self._kill_at or self._permits.seconds_left())
 
     def _check(self) -> float | None:
         if not self._has_processes and time.monotonic() - self._checked_at > _BLOCKED_S:
@@ -144,6 +149,8 @@ class LeaseGuard(bootsteps.StartStopStep):
 
     def _expiring_permits(self) -> list[HeldPermit]:
         left, now = self._permits.seconds_left(), time.monotonic()
+        if left:
+            self._permits.start()
         margin_s = LeaseTiming(validity_s()).stop_margin_s
         self._is_near_expiry = any((left_s or 0.0) < validity_s() / 2 for left_s in left.values())
         # A task that blocks all greenlets causes a stall itself, and would be stopped in every run.

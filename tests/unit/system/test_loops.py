@@ -129,3 +129,35 @@ def test_monitor_sleeps_while_the_other_loops_do(virtual_time):
     other.wake()
     virtual_time.advance(100)
     assert checks == [0, 2, 4, 6, 100, 102, 104, 106]
+
+
+def test_loop_on_demand_has_no_thread_until_it_is_needed(virtual_time):
+    runs = []
+    loop = BackgroundLoop("rare", lambda: runs.append(round(virtual_time.now, 1)), 0.3)
+    loop.run_on_demand(lambda: 9.5 < virtual_time.now % 20 < 10.7)
+    virtual_time.advance(9.9)
+    assert not loop.is_running
+    virtual_time.advance(25)
+    assert runs == [10, 10.3, 10.6, 30, 30.3, 30.6]
+
+
+def test_loop_on_demand_can_be_woken_and_stays_stopped(virtual_time):
+    runs, work = [], []
+    loop = BackgroundLoop("rare", lambda: runs.append(round(virtual_time.now)), 1)
+    loop.start()
+    loop.run_on_demand(lambda: work)
+    virtual_time.advance(10)
+    loop.wake()
+    virtual_time.advance(10)
+    loop.stop()
+    work.append("task")
+    virtual_time.advance(10)
+    assert runs == [0, 10]
+
+
+def test_failing_check_of_one_loop_does_not_keep_any_asleep(virtual_time):
+    runs = set()
+    BackgroundLoop("first", lambda: runs.add("first"), 1).run_on_demand(lambda: 1 / 0)
+    BackgroundLoop("second", lambda: runs.add("second"), 1).run_on_demand(lambda: True)
+    virtual_time.advance(1)
+    assert runs == {"first", "second"}
