@@ -6,13 +6,12 @@ import time
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
 from celeriac.connections.resp import Argument
 from celeriac.connections.scripts import EncodedScriptKeys, LuaScript
-from celeriac.coordination.permits import Gate
 from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.lazy_names import loaded_names
 from celeriac.message import wire
@@ -39,6 +38,9 @@ from celeriac.transports.sending import (
 )
 lazy from celeriac.transports.redis.parking import GATED_SEND, append_gates, encode_parkable_envelope
 lazy from celeriac.transports.redis.server import read_server_time
+
+if TYPE_CHECKING:
+    from celeriac.coordination.permits import Gate
 
 __dir__ = loaded_names(globals())
 
