@@ -21,7 +21,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     Permit,
 )
-from celeriac.coordination.protocol import DELETION, MAX_CHANGE_ITEMS
+from celeriac.coordination.protocol import DELETION, MAX_CHANGE_ITEMS, NO_VALUE
 from servers.pgbouncer_server import running_pgbouncer
 from support.waiting import eventually
 
@@ -71,9 +71,14 @@ def test_documents_get_one_version_and_their_own_lifetimes(store: Coordination) 
     assert list(store.time_left("document", "")) == ['b "é"\\']
     assert store.commit(Change(expected={"gone": ABSENT})).is_applied
     assert store.load_document("gone") is None
+    assert store.commit(
+        Change(expected={"gone": NO_VALUE, 'b "é"\\': NO_VALUE}, unparked=["none"])
+    ).is_applied
 
 
-@pytest.mark.parametrize("cause", ["changed", "created", "deleted", "marked", "elsewhere", "another message"])
+@pytest.mark.parametrize(
+    "cause", ["changed", "created", "deleted", "filled", "marked", "parked", "elsewhere", "another message"]
+)
 def test_a_refused_change_leaves_everything_as_it_was(store: Coordination, cause: str) -> None:
     version = store.compare_and_swap("a", ABSENT, b"old")
     (handoff,) = store.commit(Change(parks=[entry("sent", "s")], wakes=["sent"])).handoffs
@@ -87,7 +92,9 @@ def test_a_refused_change_leaves_everything_as_it_was(store: Coordination, cause
         "changed": Change(expected={"a": version + 1}),
         "created": Change(expected={"a": ABSENT}),
         "deleted": Change(expected={"missing": version}),
+        "filled": Change(expected={"a": NO_VALUE}),
         "marked": Change(unmarked=["told"]),
+        "parked": Change(unparked=["s", "e"]),
         "elsewhere": Change(parks=[entry("other", "e")]),
         "another message": Change(parks=[entry("event", "e", b"another")]),
     }[cause]
@@ -165,6 +172,18 @@ def test_releasing_a_reservation_hands_off_the_next_task(store: Coordination) ->
 def test_two_tasks_with_one_ticket_are_a_mistake(store: Coordination) -> None:
     with pytest.raises(ValueError, match="one ticket"):
         store.commit(Change(parks=[entry("one", "a"), entry("two", "a")]))
+
+
+def test_only_one_of_two_changes_with_the_same_expectation_is_applied(
+    store: Coordination, other_store: Coordination
+) -> None:
+    version = ABSENT
+    with ThreadPoolExecutor(2) as threads:
+        for _ in range(15):
+            writes = dict.fromkeys(["a", "B"], Write(b""))
+            change = Change(expected=dict.fromkeys(writes, version), writes=writes)
+            replies = [threads.submit(opened.commit, change) for opened in (store, other_store)]
+            (version,) = (reply.result().version for reply in replies if reply.result().is_applied)
 
 
 def park(store: Coordination, name: str) -> int:

@@ -23,6 +23,7 @@ from celeriac.coordination.permits import (
 from celeriac.coordination.protocol import (
     ABSENT,
     MARKER,
+    NO_VALUE,
     Change,
     Committed,
     VersionedValue,
@@ -53,9 +54,17 @@ SELECT item.key, 0, :now + {IDLE_SWEEP_AFTER.total_seconds()} FROM {_ITEMS} WHER
 ON CONFLICT (name) DO UPDATE SET most = celeriac_limits.most
 """
 
+#: The inner LIMIT keeps the order in which this locks the documents that exist.
 _IF_CHANGED = f"""(
+SELECT 'changed' FROM (SELECT key, CAST(value AS bigint) AS expected FROM {_ITEMS} ORDER BY key LIMIT 10000) AS item
+WHERE CASE
+    WHEN expected = {NO_VALUE} THEN (SELECT length(value) {_OF_ITEM}) > 0
+    ELSE coalesce((SELECT version {_OF_ITEM} FOR UPDATE), {ABSENT}) <> expected
+END LIMIT 1
+)"""
+_IF_PARKED = f"""(
 SELECT 'changed' FROM {_ITEMS}
-WHERE coalesce((SELECT version {_OF_ITEM}), {ABSENT}) <> CAST(item.value AS bigint) LIMIT 1
+WHERE (SELECT 1 FROM celeriac_permits WHERE who = item.key AND coalesce(lapses_at, 0) = 0 LIMIT 1) = 1 LIMIT 1
 )"""
 _IF_MARKED = (
     "(SELECT 'changed' FROM celeriac_leases WHERE name = :name AND coalesce(lapses_at > :now, false))"
@@ -84,9 +93,12 @@ class _Part(NamedTuple):
 
 def apply_change(transaction: Transaction, change: Change) -> Callable[[], Committed]:
     """Add a change's statements, and return a function that reads the reply."""
-    if keys := dict.fromkeys([*change.expected, *change.writes]):
+    keys = dict.fromkeys([*change.expected, *change.writes])
+    limits = change.limits
+    # The condition locks the documents that must exist, which is too late if limits are locked too.
+    if keys and (limits or any(change.expected.get(key, ABSENT) <= ABSENT for key in keys)):
         transaction.add(_LOCK_DOCUMENTS, items=json.dumps(keys), empty=b"")
-    if limits := change.limits:
+    if limits:
         transaction.lock(_LOCK_LIMITS, items=json.dumps(dict.fromkeys(limits)))
     refusals = []
     for conditions in batched(_conditions(change), _PARTS_PER_STATEMENT):
@@ -118,6 +130,8 @@ def apply_change(transaction: Transaction, change: Change) -> Callable[[], Commi
 def _conditions(change: Change) -> Iterator[_Part]:
     if change.expected:
         yield _Part(_IF_CHANGED, {"items": json.dumps(dict(change.expected))})
+    if change.unparked:
+        yield _Part(_IF_PARKED, {"items": json.dumps(dict.fromkeys(change.unparked))})
     for name in change.unmarked:
         yield _Part(_IF_MARKED, {"name": name})
     for entry in change.parks:
