@@ -2,6 +2,8 @@
 
 A cancellation must let the steps in such a block run. If the `try` has ended normally, no exception shows that the task
 is in one, so this reads the exception table that Python has compiled for each function on the stack.
+
+The callbacks of an `ExitStack` count as such a block, because they too run however the task has left it.
 """
 
 import asyncio
@@ -20,27 +22,40 @@ _LIBRARIES = ("celeriac.", "celery.", "contextlib")
 #: A handler with one of these belongs to `except`, `except*` or `with`.
 _OTHER_HANDLERS = frozenset({"CHECK_EXC_MATCH", "CHECK_EG_MATCH", "WITH_EXCEPT_START"})
 _CALLS = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_EXIT_STACKS = frozenset({"ExitStack", "AsyncExitStack"})
+#: The function of `contextlib` through which a stack calls a callback, but not the `__exit__` of a context manager.
+_CALLBACK_WRAPPER = "_exit_wrapper"
 
 
 def may_reach_finally(task_function: Callable[..., object]) -> bool:
     """Return whether the task's function, or one through which it has called this, has a `finally` block."""
     # A coroutine that the task has started does not have the task's function on its stack.
     own_code = getattr(inspect.unwrap(task_function), "__code__", None)
-    if own_code is not None and _finally_lines(own_code):
+    if own_code is not None and _has_finally(own_code):
         return True
-    return any(_finally_lines(frame.f_code) for frame in _frames_of_task())
+    return any(_has_finally(frame.f_code) for frame in _frames_of_task() if not _is_library(frame))
+
+
+def _has_finally(code: CodeType) -> bool:
+    return bool(_finally_lines(code)) or not _EXIT_STACKS.isdisjoint(code.co_names)
 
 
 def is_in_finally() -> bool:
     """Return whether the task has called this from a `finally` block, at any depth."""
-    return any(frame.f_lineno in _finally_lines(frame.f_code) for frame in _frames_of_task())
+    return any(map(_is_at_finally, _frames_of_task()))
 
 
 def is_awaiting_in_finally(task: asyncio.Task[Any]) -> bool:
     """Return whether another asyncio task is suspended in a `finally` block."""
     graph = asyncio.capture_call_graph(task)
     frames = [] if graph is None else [entry.frame for entry in graph.call_stack]
-    return any(frame.f_lineno in _finally_lines(frame.f_code) for frame in frames if not _is_library(frame))
+    return any(map(_is_at_finally, frames))
+
+
+def _is_at_finally(frame: FrameType) -> bool:
+    if _is_library(frame):
+        return frame.f_code.co_name == _CALLBACK_WRAPPER
+    return frame.f_lineno in _finally_lines(frame.f_code)
 
 
 def _is_library(frame: FrameType) -> bool:
@@ -52,8 +67,7 @@ def _frames_of_task() -> Iterator[FrameType]:
     while frame is not None:
         if frame.f_globals.get("__name__") in _CALLERS_OF_TASKS:
             return
-        if not _is_library(frame):
-            yield frame
+        yield frame
         frame = frame.f_back
 
 
