@@ -71,7 +71,7 @@ _IF_MARKED = (
 )
 _IF_TAKEN = f"(SELECT 'taken' FROM celeriac_permits WHERE {sql.IS_TICKET_TAKEN} LIMIT 1)"
 
-_READ = """
+READ_DOCUMENT = """
 SELECT key, version, value FROM celeriac_documents WHERE key = :key AND coalesce(lapses_at > :now, true)
 """
 _WRITE = """
@@ -141,7 +141,7 @@ def _conditions(change: Change) -> Iterator[_Part]:
 
 def _on_documents(change: Change, version: int) -> Iterator[_Part]:
     for key in change.reads:
-        yield _Part(_READ, {"key": key})
+        yield _Part(READ_DOCUMENT, {"key": key})
     for key, (value, ttl) in change.writes.items():
         ttl_s = None if ttl is None else ttl.total_seconds()
         yield _Part(_WRITE, {"key": key, "value": value, "version": version, "ttl_s": ttl_s})

@@ -1,7 +1,8 @@
--- ARGV: name, capacity, ticket, position, place, run, ttl, dead run, alias. Returns the permit's ticket or '', and
--- the rival.
+-- ARGV: name, capacity, ticket, position, place, run, ttl, dead run, alias. KEYS may end with a document. Returns
+-- the permit's ticket or '', the rival, and the document's value.
 local name, capacity, ticket, position, place, run, ttl, dead_run, alias = unpack(ARGV)
 local running, runs, called, waiting = keys_of(1)
+local document = KEYS[13] and redis.call('HGET', KEYS[13], 'value') or false
 local was_reserved = unreserve(name, 1, ticket, place)
 local holders, _, all = expire_leases(1)
 -- The task's own lease may just have become a reservation.
@@ -27,10 +28,10 @@ if not is_next or holders >= tonumber(capacity) then
     redis.call('ZADD', called, now + RESEND_AFTER, ticket)
     redis.call('HSET', runs, ticket, PROVISIONAL)
   end
-  return {'', rival or ''}
+  return {'', rival or '', document}
 end
 local holder = rival and alias or ticket
 redis.call('ZADD', running, now + ttl, holder)
 redis.call('HSET', runs, holder, run, '?' .. holder, math.floor(ttl / 2), '', capacity)
 sweep_by(name, now + ttl)
-return {holder, rival or ''}
+return {holder, rival or '', document}
