@@ -64,6 +64,14 @@ class AMQP(stock_amqp.AMQP):
     def existing_producer_pool(self, pool: Any) -> None:
         self._producer_pool = pool
 
+    def check_delay(self, seconds: float, option: str) -> None:
+        """Subclasses can refuse the value of `countdown` or `expires` here."""
+
+    @override
+    def _verify_seconds(self, s: Any, what: str) -> Any:
+        self.check_delay(s, what)
+        return super()._verify_seconds(s, what)
+
     def stock_task_sender(self) -> Callable[..., Any]:
         """Return Celery's function for passing a task message to a producer."""
         return self._create_task_sender()

@@ -2,10 +2,11 @@
 
 import pytest
 
-from celeriac import Policy, Unique
-from celeriac.errors import SendingError
+from celeriac import Policy, Schedule, Unique, tell
+from celeriac.errors import CeleriacError, ScheduleError, SendingError
 from celeriac.message.limits import MAX_DEPTH, TooLarge, parse_json, require_within_limits
 from celeriac.publish.validation import Unsendable
+from celeriac.schedule.definitions import encode_definition
 
 
 def nested(levels: int, copies: int = 1) -> list[object]:
@@ -68,4 +69,32 @@ def test_every_send_refuses_a_list_that_shares_itself(make_shop, policy):
     ):
         with pytest.raises(Unsendable, match=r"max_size|decompressed|is too large"):
             send()
+    assert shop.take_queued() == []
+
+
+def test_an_event_is_refused_for_its_name_its_key_or_its_value(make_shop):
+    app = make_shop().app
+    huge = nested(60, copies=2)
+    for event, options, code in (
+        ("x" * 2**21, {}, "SEND-620"),
+        ("paid", {"key": "x" * 2**21}, "SEND-620"),
+        ("paid", {"key": huge}, "SEND-620"),
+        ("paid", {"value": huge}, "TASK-022"),
+        ("paid", {"value": nested(500)}, "TASK-021"),
+    ):
+        with pytest.raises(CeleriacError, match=code):
+            tell(event, app=app, **options)
+
+
+def test_a_stored_schedule_is_refused_before_it_is_serialized(make_shop):
+    with pytest.raises(ScheduleError, match="larger than 64 KiB"):
+        encode_definition(make_shop().app, "nightly", Schedule(task="a", args=(nested(60, copies=2),)), 0)
+
+
+@pytest.mark.parametrize("option", ["countdown", "expires"])
+def test_a_delay_that_gives_no_date_is_refused(make_shop, option):
+    shop = make_shop()
+    for seconds in (float("inf"), float("nan"), 10**12):
+        with pytest.raises(Unsendable, match="SEND-621"):
+            shop.a.apply_async(**{option: seconds})
     assert shop.take_queued() == []
