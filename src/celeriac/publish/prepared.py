@@ -35,6 +35,7 @@ class _Template(msgspec.Struct):
     """A task's message without a body, and what it was built from."""
 
     draft: Draft
+    sender: Any
     options: dict[str, Any]
     settings: tuple[object, ...]
 
@@ -42,9 +43,9 @@ class _Template(msgspec.Struct):
 class PreparedMessages:
     """The templates of an app's tasks. `fast_paths.sending` uses them for calls with at most a queue and a priority."""
 
-    def __init__(self, amqp: Any) -> None:
+    def __init__(self, amqp: Any, sender_class: type) -> None:
         self._amqp = amqp
-        self._sender = amqp.message_sender
+        self._sender_class = sender_class
         self._repr_levels = FastSettingReader(amqp.app, "task_repr_maxlevels")
         self._templates: dict[tuple[object, ...], _Template] = {}
 
@@ -56,7 +57,7 @@ class PreparedMessages:
             or after_task_publish.receivers
             or task_sent.receivers
             or amqp.create_task_message is not amqp.stock_message_factory
-            or amqp.send_task_message is not self._sender
+            or type(amqp.send_task_message) is not self._sender_class
             or is_wrapped(Producer, "publish")
             or is_wrapped(Publisher, "publish")
         )
@@ -78,11 +79,12 @@ class PreparedMessages:
         """
         if type(producer) is not Publisher or not options.keys() <= _OPTIONS:
             return
-        if (draft := self._sender.draft(producer, name, message, **options)) is not None:
+        sender = self._amqp.send_task_message
+        if (draft := sender.draft(producer, name, message, **options)) is not None:
             draft.message.body = None
             if len(self._templates) >= _MAX_TEMPLATES:
                 self._templates.clear()
-            self._templates[_key_of(name, options)] = _Template(draft, options, settings)
+            self._templates[_key_of(name, options)] = _Template(draft, sender, options, settings)
 
     def fill(
         self,
@@ -102,6 +104,8 @@ class PreparedMessages:
         template = self._templates.get(_key_of(name, options))
         if template is None or template.options != options or template.settings != settings:
             return None
+        if template.sender is not self._amqp.send_task_message:  # It has read Celery's settings again.
+            return None
         draft = template.draft
         headers: dict[str, Any] = draft.message.headers | ids
         levels = self._repr_levels()
@@ -114,7 +118,7 @@ class PreparedMessages:
         headers["stamps"] = {}
         properties = draft.message.properties | {"correlation_id": ids["id"], "reply_to": reply_to}
         body = args, kwargs, {"callbacks": None, "errbacks": None, "chain": None, "chord": None}
-        self._sender.check_body(name, body, headers, draft.serializer, draft.compression)
+        template.sender.check_body(name, body, headers, draft.serializer, draft.compression)
         return replace(
             draft, message=replace(draft.message, body=body, headers=headers, properties=properties)
         )

@@ -154,6 +154,15 @@ def test_a_changed_setting_applies_to_the_next_call(app):
     assert routing_key == "mail"
 
 
+def test_a_new_sender_does_not_use_the_templates_of_the_old_one(app):
+    with recording() as sent:
+        app.tasks["plain"].delay()
+        app.conf.task_compression = "gzip"
+        del app.amqp.send_task_message
+        app.tasks["plain"].delay()
+    assert ["compression" in message["headers"] for message, _, _ in sent] == [False, True]
+
+
 @pytest.mark.parametrize(
     ("args", "error"),
     [(({1: 2},), SendingError), ((object(),), EncodeError), ((["x" * 2**20] * 2**13,), SendingError)],
