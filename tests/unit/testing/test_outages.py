@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import time_machine
 from celery.schedules import crontab
 
 import celeriac
@@ -17,6 +18,7 @@ from celeriac.testing import bench
 def start(tmp_path):
     """Return a function that opens a harness, with a task "work" that notes its argument."""
     with ExitStack() as stack:
+        stack.enter_context(time_machine.travel(datetime(2030, 3, 1, 1, 30, tzinfo=UTC), tick=False))
 
         def start(mode="manual", **schedules):
             app = stack.enter_context(create_app(Plan(name="shop", folder=tmp_path, schedules=schedules)))

@@ -122,9 +122,14 @@ class Agreement:
         while self._find_unreached(place) and self._session.stop is None and time.monotonic() < give_up_at:
             await mode.pause(POLL_S)
         await self._stopper.stop_before_work(mode)
-        if self.has_had_failure or any(map(self._is_between_steps, asyncio.all_tasks())):
+        displaced = self._find_unreached(place)
+        if displaced is None:
             return None
-        return self._find_unreached(place)
+        is_opening = any(scope.name == displaced for scope in list(self._stopper.running))
+        if self.has_had_failure or is_opening or any(map(self._is_between_steps, asyncio.all_tasks())):
+            self._steps_by_place.pop(place, None)  # The next step behind the same lock must not wait again.
+            return None
+        return displaced
 
     def _is_between_steps(self, coroutine: asyncio.Task[object]) -> bool:
         """Return whether a coroutine that the task has started may yet come to a step, as after a lock is released."""
