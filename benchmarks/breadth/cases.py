@@ -177,6 +177,12 @@ CASES = {
         "`concurrency` for each key", 200, partial(send_each, "limited_by_key", calls_per_key=2)
     ),
     "ordered": Case("`ordered`", 200, partial(send_each, "ordered", calls_per_key=2)),
+    "unfinished": Case(
+        "`ordered` with a `concurrency` of 2", 200, partial(send_each, "unfinished", calls_per_key=4)
+    ),
+    "limits": Case(
+        "Two shared limits, one with a `key`", 200, partial(send_each, "multi_limited", calls_per_key=2)
+    ),
     "fair": Case("A `fair` limit", 200, partial(send_each, "fair", calls_per_key=2)),
     "rate": Case("A group under a `rate`", 400, partial(send_group, "rated")),
     "rates": Case("A group under named `rates`", 200, partial(send_group, "rated_by_name")),

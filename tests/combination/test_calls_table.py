@@ -38,7 +38,7 @@ wait_time_seconds = 1
 NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length"}
 NOT_IN_MODE = {"manual": NOT_WITHOUT_WORKER, "inline": {*NOT_WITHOUT_WORKER, "debounce", "unique", "batch"}}
 #: In these cells, a call must arrive while another is running.
-NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|unique)$"
+NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|limit_key|unique)$"
 
 
 def find_stores(request: pytest.FixtureRequest, broker: str) -> dict[str, str]:
