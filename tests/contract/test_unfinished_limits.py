@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from celery import chain
@@ -12,7 +13,8 @@ from celeriac import Operator, Policy, Retry
 from celeriac.control.actions.skipping import find_awaited_call, read_held_keys
 from celeriac.control.explaining.why import explain
 from celeriac.coordination.permits import ConcurrencyPermitRequest
-from celeriac.errors import FlowError, NotNow
+from celeriac.errors import CoordinationUnavailable, FlowError, NotNow
+from celeriac.flow.permits.releases import PermitReleaser
 from celeriac.plan import SharedLimit
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 
@@ -205,3 +207,21 @@ def test_nothing_runs_while_a_call_with_a_limit_of_one_is_suspended(open_jobs, p
         jobs.job.apply(("inline",))
     assert jobs.started() == "first"
     assert jobs.finish("first") == "first retry"
+
+
+@every_store
+def test_a_turn_ends_although_an_outage_has_delayed_the_release_of_its_permit(open_jobs):
+    jobs = open_jobs()
+    quick = jobs.task(lambda name: jobs.note(name), policy=Policy(concurrency=1, ordered=True))
+    quick.delay("a"), quick.delay("b")
+    late = []
+    outage = CoordinationUnavailable("COORD-006", "down")
+    with (
+        patch.object(jobs.flow.dispatcher, "release_permits", side_effect=outage),
+        patch.object(PermitReleaser, "retry_later", lambda _, release: late.append(release)),
+    ):
+        jobs.deliver()
+    assert jobs.started() == "a"
+    for release in late:
+        release()
+    assert jobs.started() == "a b"

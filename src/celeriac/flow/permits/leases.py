@@ -67,10 +67,20 @@ class HeldPermitLeases:
 
     def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
         """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
+        return self.acquire_and_read(applicant, task_id, run, None)[0]
+
+    def acquire_and_read(
+        self, applicant: ConcurrencyPermitRequest, task_id: str, run: str, document: str | None
+    ) -> tuple[Permit | None, bytes | None]:
+        """Like `acquire`, and return the value of a document without another request."""
         store = self._context.permits
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = time.monotonic()
-        permit, rival = store.acquire(applicant, run, LEASE)
+        value = None
+        if document is None:
+            permit, rival = store.acquire(applicant, run, LEASE)
+        else:
+            (permit, rival), value = store.acquire_and_read(applicant, run, LEASE, document)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
         has_dead_permit = bool(rival) and not lease_holder_may_be_alive(rival)
         if permit is not None and has_dead_permit and run.endswith(ORDERED_RUN):
@@ -84,7 +94,7 @@ class HeldPermitLeases:
             self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
         if has_dead_permit:
             self._release([Permit(applicant.limit, applicant.ticket, rival)])
-        return permit
+        return permit, value
 
     def stop_renewing(self, permit: Permit) -> None:
         """Stop renewing the permit of a task that has ended."""

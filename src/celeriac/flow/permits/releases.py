@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 
-from celeriac.coordination.permits import Permit
+from celeriac.coordination.permits import NO_RUN, Permit
 from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
@@ -30,14 +30,29 @@ class PermitReleaser:
         self._dispatcher = dispatcher
         self._failed = RetryQueue("releases", give_up_s=_GIVE_UP_S, capacity=10_000)
 
-    def release(self, permits: Sequence[Permit], reserve_for: timedelta = timedelta()) -> None:
-        """Release permits now, and keep them reserved for their tasks for `reserve_for`."""
+    def release(
+        self,
+        permits: Sequence[Permit],
+        reserve_for: timedelta = timedelta(),
+        is_still_needed: Callable[[], bool] | None = None,
+    ) -> None:
+        """Release permits now, and keep them reserved for their tasks for `reserve_for`.
+
+        Args:
+            is_still_needed: Asked after a release that an outage has delayed. If it is false, the reservations go.
+        """
+
+        def release_late() -> None:
+            self._dispatcher.release_permits(permits, reserve_for)
+            if is_still_needed is not None and not is_still_needed():
+                self._dispatcher.release_permits([it._replace(run=NO_RUN) for it in permits], timedelta())
+
         try:
             self._dispatcher.release_permits(permits, reserve_for)
         except CoordinationError as error:
             for limit in dict.fromkeys(permit.limit for permit in permits):
                 emit("flow", "limit.unleft", limit=limit, lease_s=validity_s(), error=error.message)
-            self.retry_later(partial(self._dispatcher.release_permits, permits, reserve_for))
+            self.retry_later(release_late)
 
     def release_if_granted(self, permit: Permit, reserve_for: timedelta) -> None:
         """Release a permit that was requested without a reply, once the store is available."""
