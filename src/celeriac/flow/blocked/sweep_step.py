@@ -52,16 +52,18 @@ class SweepStep(bootsteps.StartStopStep):
             with suppress(CeleriacError):
                 if flow.sweeper.may_have_blocked_tasks():
                     flow.sweeper.announce_own_limits_and_read_others()
-        self._loop.start()
+        self._loop.run_on_demand(self._is_due, self._interval_s)
+
+    def _is_due(self) -> bool:
+        # A task may have parked itself with a short timeout.
+        return self._activity.has_run_tasks() or time.monotonic() >= self._ask_at
 
     def _sweep(self) -> float:
-        # A task may have parked itself with a short timeout.
-        if self._activity.has_run_tasks() or time.monotonic() >= self._ask_at:
-            self._ask_at = 0.0
-            due_in_s = get_flow_control(self._app).sweeper.sweep_if_due()
-            if due_in_s is None:
-                return 0.0
-            self._ask_at = time.monotonic() + min(due_in_s, self._idle_interval_s)
+        self._ask_at = 0.0
+        due_in_s = get_flow_control(self._app).sweeper.sweep_if_due()
+        if due_in_s is None:
+            return 0.0
+        self._ask_at = time.monotonic() + min(due_in_s, self._idle_interval_s)
         return self._interval_s
 
     @override

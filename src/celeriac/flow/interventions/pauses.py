@@ -50,7 +50,6 @@ class PausedQueuePoller:
         self._read_at = 0.0
         #: Until when announcements can be expected to arrive.
         self.notified_until = 0.0
-        self._is_stale = False
         self._loop = BackgroundLoop(
             "pauses",
             self._poll_paused_queues,
@@ -62,6 +61,7 @@ class PausedQueuePoller:
     def start(self) -> None:
         """Start polling, and wait briefly for the first answer."""
         self._loop.start()
+        self._loop.run_on_demand(self._is_due, _POLL_INTERVAL_S)
         self._has_read_pauses.wait(_FIRST_READ_TIMEOUT_S)
 
     def stop(self) -> None:
@@ -70,7 +70,6 @@ class PausedQueuePoller:
 
     def read_now(self) -> None:
         """Read the pauses without delay, because they have changed."""
-        self._is_stale = True
         self._loop.wake()
 
     def paused_queues(self) -> dict[str, Pause] | None:
@@ -78,12 +77,11 @@ class PausedQueuePoller:
         now = time.time() + self._clock_offset_s
         return pauses_by_queue(active_pauses(self._value, now)) if self._has_read_pauses.is_set() else None
 
+    def _is_due(self) -> bool:
+        return self._activity.has_run_tasks() or time.monotonic() >= min(self._read_at, self.notified_until)
+
     def _poll_paused_queues(self) -> None:
         now = time.monotonic()
-        is_due = self._is_stale or now >= min(self._read_at, self.notified_until)
-        if not (self._activity.has_run_tasks() or is_due):
-            return
-        self._is_stale = False
         self._read_at = 0.0
         reader = self._reader.get()
         if value := reader.read(self._key):
