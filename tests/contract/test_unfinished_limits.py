@@ -212,7 +212,11 @@ def test_nothing_runs_while_a_call_with_a_limit_of_one_is_suspended(open_jobs, p
 @every_store
 def test_a_turn_ends_although_an_outage_has_delayed_the_release_of_its_permit(open_jobs):
     jobs = open_jobs()
-    quick = jobs.task(lambda name: jobs.note(name), policy=Policy(concurrency=1, ordered=True))
+
+    @jobs.task(policy=Policy(concurrency=1, ordered=True))
+    def quick(name):
+        jobs.note(name)
+
     quick.delay("a"), quick.delay("b")
     late = []
     outage = CoordinationUnavailable("COORD-006", "down")
