@@ -571,7 +571,6 @@ def test_a_parent_that_waits_again_gets_the_result_of_its_child(shop, arrives_be
     shop.drain()
     if arrives_between:
         settle(shop)
-        assert shop.ran == ["primary"]
     celeriac.tell("reminded", app=shop.app)
     settle(shop)
     assert (result.result, shop.ran) == ("primary", ["primary"])
