@@ -169,17 +169,17 @@ class Waits:
         awaited = [wait for wait in waits if wait.rounds or wait.children]
         if awaited:
             cause = "call" if awaited[0].children else "receive"
-            suspension = new_suspension(cause, f'it waits in "{awaited[0].name}"')
+            suspension = new_suspension(cause, "it is waiting for an event or another task")
             self._parking = self._parking_for(awaited, cause, first.until)
             left_s = min(left_s, _LONGEST_PARKING_S)
         elif self._must_park(first):
             # A cancellation must wake it, and not every broker can deliver a delayed message early.
-            suspension = new_suspension("sleep", f'it sleeps in "{first.name}"')
+            suspension = new_suspension("sleep", "it is sleeping")
             event = encode_alternative(f"sleep={self._session.key(first.name)}")
             self._parking = _Parking(self._session, "sleep", [event], first.until)
         else:
             stage_s = min(left_s, broker.max_delay.total_seconds()) if broker.max_delay else left_s
-            suspension = new_suspension("sleep", f'it sleeps in "{first.name}"', timedelta(seconds=stage_s))
+            suspension = new_suspension("sleep", "it is sleeping", timedelta(seconds=stage_s))
             suspension.wakes = self._session.key(first.name) if stage_s == left_s else ""
             return suspension
         suspension.parked_for = timedelta(seconds=max(left_s, 0.001))
