@@ -124,7 +124,7 @@ class Storm:
             name, key = split_event(subject)
             if kind == "event" and name == "go":
                 celeriac.tell(name, key=key, app=self.shop.app)
-            if message.until < time.time() + 3600:
+            if message.until is not None and message.until < time.time() + 3600:
                 self.shop.flow.end_wait(message.id)
 
     def cancel(self, task_id: str, failing: range = range(0), *, loses_reply: bool = False) -> bool:
