@@ -205,7 +205,8 @@ class ResumptionCheck:
             waiting = next((entry for entry in open_entries if entry.event), None)
             if waiting is None or not flow.is_task_blocked(task_id):
                 continue
-            event, key = split_event(waiting.event or "")
+            awaited = list(map(split_event, (waiting.event or "", *waiting.other_events)))
+            event, key = next((pair for pair in awaited if values.get(pair[0])), awaited[0])
             if not values.get(event):
                 raise AssertionError(
                     f'{self._call.task} is waiting for the event "{event}", and the check has no value left for it. '

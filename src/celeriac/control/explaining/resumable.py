@@ -185,7 +185,12 @@ def _describe_call(explanation: Explanation, progress: Checkpoints) -> Explanati
 
 def _describe_receive(explanation: Explanation, pending: PendingTask, progress: Checkpoints) -> Explanation:
     """Describe a task that waits in `receive`. It is parked for a limited time even if it has no timeout."""
-    waits = (step for step in progress.steps if step.event and step.finished_at is None)
+    waits = [step for step in progress.steps if step.event and step.finished_at is None]
     pending = replace(pending, due_at=min((step.wake_at for step in waits if step.wake_at), default=None))
     verdict_text = describe_blocked_task(pending, takes_value=True)
-    return explanation_with_verdict(replace(explanation, pending=pending), verdict_text)
+    explanation = explanation_with_verdict(replace(explanation, pending=pending), verdict_text)
+    if others := " or ".join(f'"{name}"' for step in waits for name in step.other_events):
+        return replace(
+            explanation, sentence=f"{explanation.sentence} The event {others} would also end its wait."
+        )
+    return explanation
