@@ -39,7 +39,7 @@ from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_exp
 from celeriac.transports.rabbitmq.reconnecting import Reconnector, temporary_connection
 from celeriac.transports.rabbitmq.startup import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.topology import TopologyManager
-from celeriac.transports.transport import EventLoopTransport, Sources
+from celeriac.transports.transport import MAX_LOOP_SLEEP_S, EventLoopTransport, Sources
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
 
 #: How long one loop iteration may deliver messages before the loop does its other work.
@@ -601,10 +601,19 @@ class Transport(EventLoopTransport, ReconnectableTransport):
                 daemon=True,
             ).start()
 
+    def _upkeep_interval_s(self) -> float:
+        channels = list(self.channels)
+        may_run_tasks_in_loop = self.is_worker and all(channel.demand is None for channel in channels)
+        has_work = any(channel.needs_maintenance or channel.held_deliveries() for channel in channels)
+        has_fast_heartbeats = 0 < (getattr(self.link, "heartbeat", 0) or 0) < 10 * MAX_LOOP_SLEEP_S
+        if may_run_tasks_in_loop or has_work or has_fast_heartbeats:
+            return UPKEEP_INTERVAL_S
+        return MAX_LOOP_SLEEP_S
+
     def _send_acks_and_heartbeats_periodically(self, stopped: threading.Event) -> None:
         """Send acknowledgements and heartbeats while the loop is running a task or waiting to shut down."""
         last_heartbeat_at = last_check_at = time.monotonic()
-        while not stopped.wait(UPKEEP_INTERVAL_S):
+        while not stopped.wait(self._upkeep_interval_s()):
             if time.monotonic() - last_check_at > _CONSUMER_CHECK_S:
                 last_check_at = time.monotonic()
                 for channel in list(self.channels):
