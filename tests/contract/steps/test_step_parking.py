@@ -2,18 +2,21 @@
 
 import asyncio
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 
 import pytest
 from celery import group
 
 import celeriac
+from applications.shop import Shop
 from celeriac.control import cancelling
+from celeriac.control.explaining.why import explain
 from celeriac.coordination import Change
 from celeriac.coordination.permits import PermitStore
 from celeriac.coordination.sql.pipeline import PipelinedTransaction
 from celeriac.errors import CeleriacError, CoordinationUnavailable
+from celeriac.flow.blocked.export import export_blocked_tasks
 from celeriac.flow.blocked.tasks import BlockedTasks
 from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import dependency_wait_deadline
@@ -23,6 +26,7 @@ from celeriac.message import wire
 from celeriac.steps.journals import administration
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.steps.runs.suspending import Waits
+from celeriac.testing import bench
 from faults.failing import failing
 
 from .helpers import on_one_store
@@ -236,9 +240,40 @@ def test_a_task_with_several_events_is_listed_once_and_cancelled_whole(shop, ord
     shop.drain()
     with closing(BlockedTasks(shop.plan, lambda: shop.app)) as blocked:
         assert [message.id for message in blocked.messages()] == [result.id]
+    sentence = explain(shop.plan, shop.app, result.id).sentence
+    assert 'for the event "paid" for key 7' in sentence
+    assert sentence.endswith('The event "cancelled" or "closed" would also end its wait.')
     cancelling.cancel(shop.plan, shop.app, [result.id])
     assert result.state == "REVOKED"
     assert_nothing_is_left(shop)
+
+
+@on_one_store
+def test_a_move_keeps_every_event_of_a_wait(shop, tmp_path):
+    def order():
+        shop.note(celeriac.receive_first(["paid", "cancelled"], key=7))
+
+    with closing(Shop(tmp_path, "sqlite:///old-state.db", "sqlite:///old.db")) as old:
+        old.task(order).delay()
+        old.drain()
+        shop.task(order)
+        administration.copy_journals(old.flow.context, shop.flow.context)
+        list(export_blocked_tasks(old.flow.context, shop.app))
+        assert_nothing_is_left(old)
+    shop.app.set_current()
+    assert tell(shop, "cancelled", 1) == 1
+    assert (shop.drain(), shop.ran) == (1, [("cancelled", 1)])
+
+
+def test_the_resumption_check_gives_a_task_any_of_its_events(tmp_path):
+    plan = celeriac.Plan(name="shop", folder=tmp_path)
+    with celeriac.create_app(plan) as app, bench(app, tmp_path) as harness:
+
+        @app.task(name="order", shared=False)
+        def order():
+            return celeriac.receive_first(["paid", "cancelled"])[0]
+
+        assert harness.assert_resumable(order.s(), events={"cancelled": [None]}) == "cancelled"
 
 
 @on_one_store
@@ -324,6 +359,25 @@ def test_concurrent_receives_take_different_reports(shop):
     later = shop.task(lambda: celeriac.receive("paid", key=7, timeout=0)).delay()
     shop.drain()
     assert isinstance(later.result, celeriac.EventTimeout)
+
+
+# A call that has timed out.
+
+
+@on_one_store
+def test_a_child_that_has_not_started_ends_as_soon_as_its_parent_goes_on(shop):
+    send_sms = shop.task(lambda: shop.note("sms"))
+
+    @shop.task
+    def remind():
+        with suppress(celeriac.CallTimeout):
+            celeriac.call("sms", send_sms.s(), timeout=0)
+        celeriac.step("mail", shop.note, "mail")
+        celeriac.receive("answer")
+
+    remind.delay()
+    assert shop.drain() == 2
+    assert shop.ran == ["mail"]
 
 
 # Costs. A queue, a result and an acknowledgement make further requests to their own stores.
