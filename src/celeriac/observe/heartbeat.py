@@ -13,8 +13,8 @@ from typing import Any, override
 
 import msgspec
 from celery import Celery, bootsteps, signals
-from celery.worker import state
 lazy from celery.concurrency.solo import TaskPool as SoloPool
+lazy from celery.worker import state
 
 from celeriac.events import emit
 from celeriac.lazy_names import loaded_names
