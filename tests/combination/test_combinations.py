@@ -197,9 +197,17 @@ def test_faults_in_other_subjects_and_stores_keep_the_guarantees(check, subject,
 
 
 @pytest.mark.parametrize(
-    "policies", ["concurrency+rate", "limit+join", "limit+again", "concurrency+batch", "rate+debounce"]
+    "policies",
+    [
+        "concurrency+rate",
+        "limit+join",
+        "limit+again",
+        "limit+supersede",
+        "concurrency+batch",
+        "rate+debounce",
+    ],
 )
-@pytest.mark.full(except_for=["limit+join", "concurrency+batch"])
+@pytest.mark.full(except_for=["limit+join", "limit+supersede", "concurrency+batch"])
 def test_every_sender_keeps_the_guarantees(check, policies):
     check(f"{policies}/every sender")
 

@@ -4,6 +4,7 @@ import socket
 import threading
 from contextlib import ExitStack, closing
 from datetime import timedelta
+from functools import partial
 from itertools import pairwise
 from uuid import uuid4
 
@@ -23,7 +24,7 @@ from celeriac.coordination.permits import (
     ParkTaskRequest,
     Reservation,
 )
-from celeriac.plan import Policy, Queue, SharedLimit, Unique
+from celeriac.plan import Debounce, Policy, Queue, SharedLimit, Unique
 from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
 from celeriac.publish.outbox.store import Outbox
@@ -174,8 +175,7 @@ def open_shop(server_url, tmp_path, trips, monkeypatch):
 
     def open_(policy, **plan):
         earlier = open_as("earlier", policy, **plan)
-        earlier.a.delay()
-        earlier.work()
+        earlier.work(earlier.a.delay().ready)
         return open_as("counted", policy, **plan)
 
     with ExitStack() as stack:
@@ -202,7 +202,7 @@ def requests_between_tasks(shop, trips, count):
 
     task_prerun.connect(note_start)
     try:
-        shop.work()
+        shop.work(lambda: len(started_at) >= count)
     finally:
         task_prerun.disconnect(note_start)
     assert len(started_at) == count
@@ -215,13 +215,13 @@ def requests_between_tasks(shop, trips, count):
         ("postgres", "plain", 9, 1, 3, 3),
         ("postgres", "limit", 18, 2, 5, 7),
         ("postgres", "ordered", 19, 2, 10, 12),
-        ("postgres", "unique", 20, 3, 9, 12),
+        ("postgres", "unique", 20, 3, 8, 11),
         ("postgres", "fair", 18, 2, 6, 8),
         ("postgres", "rate", 18, 1, 5, 6),
         ("redis", "plain", 20, 1, 3, 4),
         ("redis", "limit", 30, 1, 5, 6),
         ("redis", "ordered", 33, 1, 9, 10),
-        ("redis", "unique", 32, 3, 9, 12),
+        ("redis", "unique", 32, 3, 8, 11),
         ("redis", "fair", 30, 1, 6, 7),
         ("redis", "rate", 30, 1, 4, 5),
     ],
@@ -262,3 +262,48 @@ def test_the_outbox_shares_its_round_trips_among_its_rows(open_shop, server_url,
         relay(1)
         # The budget has room for the periodic checks for pauses and blocked tasks.
         assert relay(40) <= 26
+
+
+def least_requests(trips, action):
+    """Return the requests of an action. The minimum leaves out the periodic check for pauses."""
+    return min(trips.count(action, number) for number in range(6))
+
+
+@pytest.mark.parametrize("server_url", ["postgres", "redis"], indirect=True)
+def test_a_debounced_call_keeps_its_budget(open_shop, trips):
+    """Fetching and acknowledging, which a worker does for many tasks at once, are two requests of the run."""
+    shop = open_shop(Policy(debounce=Debounce(quiet=timedelta(milliseconds=1), key="*")))
+    assert least_requests(trips, shop.a.delay) == 3
+    with shop.app.connection_for_write() as connection:
+        connection.default_channel.make_delayed_messages_ready(shop.app.conf.task_default_queue, 6)
+    assert len(requests_between_tasks(shop, trips, 6)) == 9
+
+
+@pytest.mark.parametrize("server_url", ["postgres", "redis"], indirect=True)
+def test_a_duplicate_costs_nothing_while_it_waits(open_shop, trips):
+    shop = open_shop(POLICIES["unique"])
+    shop.a.apply_async(["held back"], queue="idle")
+    del shop.app.amqp.queues["idle"]
+    idle = least_requests(trips, lambda _: shop.work())
+
+    def send_and_park(_):
+        shop.a.apply_async(["held back"], task_id=str(uuid4()))
+        shop.work()
+
+    assert least_requests(trips, send_and_park) - idle <= 14
+    assert len(shop.blocked()) == 6
+    assert least_requests(trips, lambda _: shop.work()) == idle
+
+
+@pytest.mark.parametrize("server_url", ["postgres", "redis"], indirect=True)
+def test_a_dependency_keeps_its_budget(open_shop, trips):
+    shop = open_shop(POLICIES["plain"])
+    ids = [str(uuid4()) for _ in range(6)]
+    sending = least_requests(trips, lambda number: shop.b.apply_async(after=[ids[number]]))
+    shop.flow.overrides.refresh()
+    record = partial(shop.flow.outcomes.record_outcomes, state="SUCCESS", has_result=True)
+    releasing = least_requests(trips, lambda number: record([ids[number]]))
+    waiting = least_requests(trips, lambda number: celeriac.wait_for("paid", key=number, then=shop.b.s()))
+    assert sending <= 3
+    assert releasing <= 5
+    assert waiting == 1

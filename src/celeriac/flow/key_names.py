@@ -15,6 +15,7 @@ Kind = Literal[
     "limit_rate",  # the same for a table under [limits]
     "equal",  # duplicate calls of a unique task, which run one at a time
     "held",  # marks a call that is stored in a unique task's claim
+    "merging",  # duplicate calls that are waiting for the end of an equal one
     "paused",
     "breaker",  # calls that an open circuit breaker has refused
     "batch",  # calls that are waiting for their batch
@@ -38,6 +39,7 @@ REASONS: dict[str, BlockedReason] = {
     "limit_rate": "rate",
     "equal": "duplicate",
     "held": "duplicate",
+    "merging": "duplicate",
     "paused": "pause",
     "breaker": "breaker",
     "batch": "batch",
@@ -45,9 +47,9 @@ REASONS: dict[str, BlockedReason] = {
     "event": "event",
 }
 _GROUP_SEPARATOR = "\x1f"
-#: A breaker's queue is named like a pause that nobody has set. A worker that does not know the kind therefore releases
-#: its calls, which would otherwise stay parked after a rollback.
-_BREAKER_QUEUE = "paused/breaker:"
+#: These queues are named like pauses that nobody has set. A worker that does not know their kind therefore releases
+#: their calls, which would otherwise stay parked after a rollback.
+_LIKE_PAUSES = {"breaker": "paused/breaker:", "merging": "paused/merging:"}
 
 
 class PermitQueueSpec(NamedTuple):
@@ -109,15 +111,16 @@ class StoreKeyNames:
 
     def permit_queue_name(self, kind: Kind, subject: str) -> str:
         """Return the name of a permit queue."""
-        if kind == "breaker":
-            return f"{self.prefix}{_BREAKER_QUEUE}{subject}"
+        if kind in _LIKE_PAUSES:
+            return f"{self.prefix}{_LIKE_PAUSES[kind]}{subject}"
         return f"{self.prefix}{kind}/{digest_if_too_long(subject, 100)}"
 
     def parse_permit_queue_name(self, name: str) -> tuple[str, str]:
         """Return the kind and subject of a permit queue."""
         name = name.removeprefix(self.prefix)
-        if name.startswith(_BREAKER_QUEUE):
-            return "breaker", name.removeprefix(_BREAKER_QUEUE)
+        for kind, start in _LIKE_PAUSES.items():
+            if name.startswith(start):
+                return kind, name.removeprefix(start)
         kind, _, subject = name.partition("/")
         return kind, subject
 

@@ -1,16 +1,14 @@
 """Accepted tasks still run after one request to a store has failed, or the task ahead of them was lost."""
 
 import sqlite3
-from collections.abc import Callable, Iterator
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
-import time_machine
 from kombu.exceptions import OperationalError
 
-from applications.inline_shop import MakeShop, Shop
+from applications.inline_shop import MakeShop, Shop, SkipMinutes
 from celeriac import Batch, Policy, Queue, Unique
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.coordination.sql.permits import SqlPermitStore
@@ -34,19 +32,6 @@ RESULTS_OUTAGE = sqlite3.OperationalError("the result backend is down")
 ONE_AT_A_TIME = Policy(concurrency=1)
 UNIQUE = Policy(key="key", unique=Unique(key="key"))
 AGAIN = Policy(key="key", unique=Unique(on_conflict="again", key="key"))
-SkipMinutes = Callable[[Shop, float], None]
-
-
-@pytest.fixture
-def skip_minutes() -> Iterator[SkipMinutes]:
-    """Move the wall clock forward, and with it the clock by which an app's SQLite store expires reservations."""
-
-    def skip(shop: Shop, minutes: float) -> None:
-        traveller.shift(timedelta(minutes=minutes))
-        shop.flow.store._clock_offset_s += minutes * 60
-
-    with time_machine.travel(datetime.now(UTC)) as traveller:
-        yield skip
 
 
 def test_a_worker_that_lacks_a_batch_task_leaves_its_queue_due(make_shop: MakeShop) -> None:
@@ -269,7 +254,7 @@ def test_a_claim_that_could_not_be_ended_does_not_swallow_later_calls(
     first = shop.a.apply_async(("first",), ignore_result=True)
     with failing(UniquenessClaimStore, "end_claim", OUTAGE):
         assert shop.work() == ["first"]
-    eventually(lambda: shop.a.delay("second").id != first.id)
+    eventually(lambda: shop.a.apply_async(("second",), ignore_result=True).id != first.id)
     assert shop.work() == ["first", "second"]
 
 

@@ -32,6 +32,7 @@ def test_unique_settings_are_read_from_a_file(tmp_path):
         (Policy(unique=Unique(until="soon")), "PLAN-231"),
         (Policy(unique=Unique(on_conflict="replace")), "PLAN-232"),
         (Policy(unique=Unique(until="start", on_conflict="again")), "PLAN-233"),
+        (Policy(unique=Unique(until="1h", on_conflict="cancel")), "PLAN-233"),
         (Policy(key="x", unique=Unique(until="1h", on_conflict="replace")), "PLAN-233"),
         (Policy(debounce=Debounce(quiet=HOUR, at_most=HOUR / 2)), "PLAN-234"),
         (Policy(debounce=Debounce(quiet=HOUR), expires=HOUR / 2), "PLAN-236"),
@@ -48,8 +49,14 @@ def test_conflicting_options_are_rejected(policy, code):
         Policy(key="x", unique=Unique(on_conflict="replace")),
         Policy(key="x", unique=Unique(until="start", on_conflict="replace")),
         Policy(unique=Unique(on_conflict="again")),
+        Policy(unique=Unique(on_conflict="cancel")),
         Policy(key="x", debounce=Debounce(quiet=HOUR)),
     ],
 )
 def test_compatible_options_are_accepted(policy):
     assert not codes(policy)
+
+
+def test_cancelling_is_refused_on_a_broker_that_cannot_stop_tasks():
+    plan = Plan(tasks={"a": Policy(unique=Unique(on_conflict="cancel"))}, broker="sqs://")
+    assert "PLAN-540" in {each.code for each in check(plan)}

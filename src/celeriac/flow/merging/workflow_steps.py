@@ -1,6 +1,8 @@
-"""Recognizes the calls that always run, although an equal call exists, because a workflow needs their own run."""
+"""Recognizes the steps of workflows, which are merged only while the duration of a unique task lasts."""
 
 from celeriac.internals.celery import current_task
+from celeriac.message import TaskMessage
+from celeriac.message.received import received_message
 from celeriac.system.running_tasks import RUNNING
 
 
@@ -15,3 +17,13 @@ def continues_workflow(task_id: object) -> bool:
     request = sender.request
     has_returned = not RUNNING.is_running(id(request.delivery_info))
     return has_returned or task_id == request.id or sender.name == "celery.chord_unlock"
+
+
+def is_own_workflow(message: TaskMessage) -> bool:
+    """Return whether a unique task's function is sending an equal call as a step, which must not be merged into it."""
+    sender = current_task()
+    if sender is None or continues_workflow(message.id) or not isinstance(message.body, tuple):
+        return False
+    canvas = message.body[2] or {}
+    is_step = any(map(canvas.get, ("callbacks", "chain", "chord")))
+    return is_step and received_message(sender.request).claim == message.claim

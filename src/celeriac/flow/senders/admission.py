@@ -131,6 +131,9 @@ class FlowAdmission:
                 return _move_to_task(message, str(uuid4()))
             return None
         if decision.action == "leave":
+            if not (message.requested or self._unique.may_give_id_to_newer_calls(message)):
+                due_us = _due_us(message, self.places.clock_offset_s(send))
+                message.requested = max(message.position_us, due_us)
             return None
         return _apply_decision(decision, message)
 

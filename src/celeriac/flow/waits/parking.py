@@ -23,11 +23,12 @@ from celeriac.coordination.permits import (
     ParkedMessage,
     ParkTaskRequest,
     ParkTasksResult,
+    make_second_ticket_for_task,
 )
 from celeriac.coordination.protocol import MAX_CHANGE_ITEMS, NO_VALUE
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
-from celeriac.flow.key_names import ParkedTaskGroup, StoreKeyNames, digest_if_too_long
+from celeriac.flow.key_names import ParkedTaskGroup, PermitQueueSpec, StoreKeyNames, digest_if_too_long
 from celeriac.flow.messages import (
     decode_stored_message,
     encode_stored_message,
@@ -45,7 +46,7 @@ from celeriac.flow.waits.dependencies import (
 from celeriac.message import TaskMessage, wire
 
 #: The kinds of the queues in which messages wait.
-WAIT_KINDS = ("after", "event")
+WAIT_KINDS = ("after", "event", "merging")
 #: Starts the ticket of a trigger for an item of `or_after`.
 _ALTERNATIVE = "or:"
 _CALL = "call/"
@@ -102,6 +103,34 @@ class Parker:
         self._dependencies = dependencies
         #: By the hand-off keys of their messages, because the send path may park those in another thread.
         self._conditions: dict[str | None, Condition] = {}
+        self._duplicates: dict[str | None, tuple[str, Change]] = {}
+
+    @contextmanager
+    def behind_equal_call(self, message: TaskMessage, queue: str, condition: Change) -> Iterator[None]:
+        """Park a duplicate that the block sends, together with a change. If that is refused, it is published."""
+        self._duplicates[message.once] = queue, condition
+        try:
+            yield
+        finally:
+            self._duplicates.pop(message.once, None)
+
+    def queue_of_duplicate(self, message: TaskMessage) -> PermitQueueSpec | None:
+        """Return the queue that `behind_equal_call` has named for a message."""
+        found = self._duplicates.get(message.once)
+        return None if found is None else PermitQueueSpec(found[0], "merging")
+
+    def _park_duplicate(self, message: TaskMessage) -> list[ParkedMessage]:
+        if (found := self._duplicates.pop(message.once, None)) is None:
+            return self._hand_off(message)
+        queue, condition = found
+        # A redelivery, or another call with its task id, may be parked already.
+        ticket = make_second_ticket_for_task(ticket_of(message), message.once or "")
+        for each in (ticket_of(message), ticket):
+            entry = self._entry(message, queue, each, "merging")._replace(marker=_marker_of(message))
+            reply = self._context.store.commit(condition | Change(parks=[entry]))
+            if not reply.is_ticket_taken:
+                break
+        return reply.handoffs if reply.is_applied else self._hand_off(message)
 
     @contextmanager
     def on_condition(self, message: TaskMessage, condition: Condition) -> Iterator[None]:
@@ -114,9 +143,12 @@ class Parker:
             condition.close()
 
     def park(self, messages: Sequence[TaskMessage], *, is_new: bool) -> ParkTasksResult:
-        """Park each message at its first dependency. See `PermitStore.park_tasks`."""
+        """Park each message at its first dependency, or behind an equal call. See `PermitStore.park_tasks`."""
         result = ParkTasksResult([], [])
-        numbered = list(enumerate(messages))
+        numbered = [(index, message) for index, message in enumerate(messages) if message.after]
+        for message in messages:
+            if not message.after:
+                result.handoffs.extend(self._park_duplicate(message))
         # Each can have a timer.
         for chunk in split_into_requests(numbered, lambda item: len(item[1].body), MAX_CHANGE_ITEMS // 2):
             together = [message for _, message in chunk]

@@ -1,0 +1,302 @@
+"""A call is merged only into one that really stands in for it, and waits for that without polling."""
+
+from datetime import timedelta
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from celery import chain, chord
+
+import celeriac
+from applications.inline_shop import SkipMinutes
+from applications.merging_site import OpenSite, Site
+from celeriac import Debounce, Policy, Unique
+from celeriac.flow.merging.at_worker import UnclaimedCallMerger
+from celeriac.flow.merging.call_log import CallLogs
+from support.messages import take_all
+
+HOURLY = Policy(unique=Unique(until="1h"))
+CANCEL = Policy(unique=Unique(on_conflict="cancel", key="key"))
+SENDERS = pytest.mark.parametrize("way", ["delay", "outbox", "send_task"])
+JOIN_OR_DROP = pytest.mark.parametrize("on_conflict", ["join", "drop"])
+
+
+def deliver_held_back(site: Site) -> None:
+    site.shop.app.amqp.queues.add("idle")
+
+
+@SENDERS
+@JOIN_OR_DROP
+def test_call_does_not_wait_for_one_that_is_due_later(
+    open_site: OpenSite, way: str, on_conflict: str
+) -> None:
+    site = open_site(Policy(unique=Unique(on_conflict=on_conflict)))
+    site.echo.apply_async([1], countdown=86400)
+    assert site.finish([site.send(way, 1)]) == [1]
+
+
+def test_call_joins_one_that_is_due_earlier_or_is_being_retried(open_site: OpenSite) -> None:
+    site = open_site(Policy(unique=Unique()))
+    first = site.echo.apply_async([1], countdown=60)
+    assert site.echo.apply_async([1], countdown=600).id == first.id
+    site.during_run = lambda: site.echo.retry(countdown=3600)
+    retried = site.echo.delay(2)
+    site.shop.work()
+    assert site.echo.delay(2).id == retried.id
+
+
+def test_duration_holds_for_the_delayed_call_that_was_overtaken(
+    open_site: OpenSite, skip_minutes: SkipMinutes
+) -> None:
+    site = open_site(HOURLY)
+    delayed = site.echo.apply_async([1], countdown=600)
+    site.finish([site.send("delay", 1)])
+    skip_minutes(site.shop, 11)
+    assert site.finish([delayed]) == [1]
+    assert site.shop.ran == [1]
+
+
+@SENDERS
+@JOIN_OR_DROP
+def test_call_outlasts_one_that_expires(
+    open_site: OpenSite, skip_minutes: SkipMinutes, way: str, on_conflict: str
+) -> None:
+    site = open_site(Policy(unique=Unique(on_conflict=on_conflict)))
+    site.echo.apply_async([1], expires=30, queue="idle")
+    site.shop.app.amqp.queues.pop("idle")
+    plain = site.send(way, 1)
+    assert site.shop.work() == []
+    skip_minutes(site.shop, 1)
+    assert site.finish([plain]) == [1]
+
+
+def test_call_that_expires_in_time_stands_in_for_later_ones(open_site: OpenSite) -> None:
+    site = open_site(Policy(unique=Unique()))
+    results = [site.echo.apply_async([1], expires=expires) for expires in (600, 900, None)]
+    assert site.finish(results) == [1, 1, 1]
+    assert site.shop.ran == [1]
+
+
+def test_call_gets_a_result_although_the_equal_one_stores_none(open_site: OpenSite) -> None:
+    site = open_site(Policy(unique=Unique()))
+    site.echo.apply_async([1], ignore_result=True)
+    assert site.finish([site.echo.delay(1)]) == [1]
+
+
+@pytest.mark.parametrize("on_conflict", ["replace", "again"])
+def test_newer_call_does_not_make_an_older_one_expire(
+    open_site: OpenSite, skip_minutes: SkipMinutes, on_conflict: str
+) -> None:
+    site = open_site(Policy(unique=Unique(on_conflict=on_conflict, key="key")))
+    site.echo.delay(1)
+    plain = site.echo.delay(2)
+    site.echo.apply_async([3], expires=30)
+    skip_minutes(site.shop, 1)
+    assert site.finish([plain]) == [2]
+
+
+@pytest.mark.parametrize("policy", [Policy(unique=Unique()), Policy(unique=Unique(until="start")), HOURLY])
+def test_duplicate_is_parked_until_the_end_of_the_equal_call_wakes_it(
+    open_site: OpenSite, policy: Policy
+) -> None:
+    site = open_site(policy)
+    site.hold_back(1)
+    duplicate = site.send("outbox", 1)
+    site.shop.work()
+    assert site.shop.blocked() == [duplicate.id]
+    assert celeriac.Operator(site.shop.app).find(duplicate.id).task.reason == "duplicate"
+    deliver_held_back(site)
+    with patch.object(site.shop.flow.sweeper, "sweep_due_limits"):
+        assert site.finish([duplicate]) == [1]
+    assert site.shop.ran == [1]
+
+
+def test_duplicate_is_not_parked_if_the_equal_call_ends_first(open_site: OpenSite) -> None:
+    site = open_site(Policy(unique=Unique()))
+    first = site.hold_back(1)
+    duplicate = site.send("outbox", 1)
+    park = UnclaimedCallMerger._park
+
+    def cancel_and_park(*args: Any) -> None:
+        celeriac.Operator(site.shop.app).cancel(first.id)
+        park(*args)
+
+    with patch.object(UnclaimedCallMerger, "_park", cancel_and_park):
+        assert site.shop.work() == [1]
+    assert duplicate.result == 1
+
+
+@pytest.mark.parametrize("mishap", ["lost", "not woken"])
+def test_sweeper_releases_a_duplicate_that_nothing_wakes(
+    open_site: OpenSite, skip_minutes: SkipMinutes, mishap: str
+) -> None:
+    site = open_site(Policy(unique=Unique()))
+    site.hold_back(1)
+    duplicate = site.send("outbox", 1)
+    site.shop.work()
+    if mishap == "lost":
+        take_all(site.shop.app, "idle")
+    else:
+        deliver_held_back(site)
+        with patch.object(CallLogs, "queue_of", return_value="another"):
+            site.shop.work()
+    skip_minutes(site.shop, 2)
+    assert site.finish([duplicate]) == [1]
+    assert site.shop.ran == [1]
+
+
+@pytest.mark.parametrize("on_conflict", ["join", "drop"])
+@pytest.mark.parametrize("way", ["link", "chain", "chord", "call"])
+def test_steps_continue_with_the_stored_value_while_a_duration_lasts(
+    open_site: OpenSite, way: str, on_conflict: str
+) -> None:
+    site = open_site(Policy(unique=Unique(until="1h", key="key", on_conflict=on_conflict)))
+    echo, note = site.echo, site.shop.b
+
+    @site.shop.task
+    def parent(value: int) -> None:
+        site.shop.ran.append(celeriac.call("child", echo.s(value)))
+
+    for value in (1, 2):
+        workflows = {
+            "link": echo.s(value).set(link=note.s()),
+            "chain": chain(echo.si(value), echo.si(value + 10), note.s()),
+            "chord": chord([echo.s(value), echo.s(value)], note.s()),
+            "call": parent.s(value),
+        }
+        site.finish([workflows[way].delay()])
+    received = [1, 1] if way == "chord" else 1
+    assert site.shop.work() == [1, received, received]
+
+
+def test_step_runs_itself_if_no_value_is_stored(open_site: OpenSite) -> None:
+    site = open_site(HOURLY)
+    site.echo.apply_async([1], ignore_result=True)
+    site.finish([chain(site.echo.si(1), site.shop.b.s()).delay()])
+    assert site.shop.ran == [1, 1, 1]
+
+
+def test_own_next_run_with_a_callback_is_not_merged_into_its_sender(open_site: OpenSite) -> None:
+    site = open_site(HOURLY)
+    site.during_run = lambda: (
+        len(site.shop.ran) == 1 and site.echo.apply_async([1], link=site.shop.b.si("linked"))
+    )
+    site.send("delay", 1)
+    assert site.shop.work(lambda: "linked" in site.shop.ran) == [1, 1, "linked"]
+
+
+@pytest.mark.parametrize("way", ["delay", "outbox"])
+def test_debounced_call_absorbs_newer_ones_while_it_waits_for_its_rate(
+    open_site: OpenSite, skip_minutes: SkipMinutes, way: str
+) -> None:
+    minute = timedelta(minutes=1)
+    site = open_site(Policy(rate="1/h", debounce=Debounce(quiet=minute, at_most=minute, key="key")))
+    for version in range(12):
+        site.send(way, version)
+        skip_minutes(site.shop, 10)
+        site.shop.work()
+    for _ in range(3):
+        skip_minutes(site.shop, 60)
+        site.shop.work()
+    assert site.shop.ran[-1] == 11
+    assert len(site.shop.ran) <= 4
+
+
+def test_debounced_call_takes_the_newest_arguments_without_losing_its_turn(
+    open_site: OpenSite, skip_minutes: SkipMinutes
+) -> None:
+    quiet = timedelta(minutes=1)
+    site = open_site(Policy(concurrency=1, debounce=Debounce(quiet=quiet, at_most=quiet, key="key")))
+    site.during_run = lambda: site.shop.ran[-1] == "blocker" and celeriac.sleep("wait", "1h")
+    results = []
+    for call in (["blocker", "other"], ["old"], ["second", "second"], ["new"]):
+        results.append(site.echo.delay(*call))
+        skip_minutes(site.shop, 2)
+        site.shop.work()
+    skip_minutes(site.shop, 60)
+    site.finish(results)
+    assert site.shop.ran == ["blocker", "blocker", "new", "second"]
+
+
+def test_retry_of_a_resumed_call_does_not_run_after_a_newer_one(
+    open_site: OpenSite, skip_minutes: SkipMinutes
+) -> None:
+    site = open_site(Policy(debounce=Debounce(quiet=timedelta(seconds=1), key="key")))
+
+    def sleep_and_retry() -> None:
+        if site.shop.ran[-1] == "old":
+            celeriac.sleep("wait", "1m")
+            raise site.echo.retry(countdown=600)
+
+    site.during_run = sleep_and_retry
+    older = site.echo.delay("old")
+    for _ in range(2):
+        skip_minutes(site.shop, 2)
+        site.shop.work()
+    newer = site.echo.delay("new")
+    skip_minutes(site.shop, 2)
+    site.finish([newer])
+    skip_minutes(site.shop, 10)
+    site.finish([older])
+    assert (older.state, site.shop.ran) == ("REVOKED", ["old", "old", "new"])
+
+
+@pytest.mark.parametrize(
+    "ways", [("delay",) * 3, ("outbox",) * 3, ("send_task",) * 3, ("outbox", "delay", "task_id")]
+)
+def test_newer_call_cancels_those_that_are_waiting(open_site: OpenSite, ways: tuple[str, ...]) -> None:
+    site = open_site(CANCEL)
+    results = [site.send(way, number) for number, way in enumerate(ways)]
+    other = site.send("delay", "other", "other")
+    site.finish([*results, other])
+    assert [result.state for result in results] == ["REVOKED", "REVOKED", "SUCCESS"]
+    assert sorted(site.shop.ran, key=str) == [2, "other"]
+
+
+@SENDERS
+@pytest.mark.parametrize("first_way", ["delay", "outbox"])
+def test_newer_call_starts_after_the_cleanup_of_a_suspended_one(
+    open_site: OpenSite, first_way: str, way: str
+) -> None:
+    site = open_site(CANCEL)
+
+    def sleep_first() -> None:
+        if "undone" not in site.shop.ran:
+            with celeriac.on_cancel("undo", site.shop.ran.append, "undone"):
+                celeriac.sleep("wait", "1h")
+
+    site.during_run = sleep_first
+    older = site.send(first_way, "old")
+    site.shop.work()
+    newer = site.send(way, "new")
+    site.finish([older, newer])
+    assert (older.state, newer.result) == ("REVOKED", "new")
+    assert site.shop.ran[-2:] == ["undone", "new"]
+
+
+def test_sweeper_cancels_the_older_call_if_the_sender_could_not(
+    open_site: OpenSite, skip_minutes: SkipMinutes
+) -> None:
+    site = open_site(CANCEL)
+    older = site.echo.apply_async(["old"], countdown=86400)
+    with patch.object(site.shop.app.control, "revoke", side_effect=OSError):
+        newer = site.echo.delay("new")
+    skip_minutes(site.shop, 1)
+    site.finish([older, newer])
+    assert (older.state, site.shop.ran) == ("REVOKED", ["new"])
+
+
+@SENDERS
+def test_own_next_run_cancels_nothing(open_site: OpenSite, way: str) -> None:
+    site = open_site(CANCEL)
+    site.during_run = lambda: len(site.shop.ran) == 1 and site.send(way, 2)
+    first = site.send("delay", 1)
+    assert site.shop.work(lambda: len(site.shop.ran) == 2) == [1, 2]
+    assert first.state == "SUCCESS"
+
+
+def test_step_of_a_workflow_is_not_cancelled(open_site: OpenSite) -> None:
+    site = open_site(CANCEL)
+    workflow = chain(site.echo.si("step"), site.shop.b.s()).delay()
+    site.finish([workflow, site.send("delay", "new")])
+    assert sorted(site.shop.ran) == ["new", "step", "step"]
