@@ -25,7 +25,9 @@ def test_every_package_and_public_module_is_in_one_part():
     assert sorted(re.findall(r"`(\w+)`", table)) == sorted(packages + modules)
 
 
-@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "design/permits.md", "design/journals.md"])
+@pytest.mark.parametrize(
+    "page", ["ARCHITECTURE.md", "design/permits.md", "design/waits.md", "design/journals.md"]
+)
 def test_every_named_path_exists(page):
     paths = re.findall(r"`((?:\w+/)+(?:\w+\.\w+)?)`", (ROOT / page).read_text())
     assert paths
