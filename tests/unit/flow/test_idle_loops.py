@@ -22,6 +22,7 @@ pytestmark = pytest.mark.typical
 
 
 def start_sweeping(shop):
+    state.active_requests.clear()  # An earlier test may have left one, and the worker would not be idle.
     shop.app.finalize()
     worker = SimpleNamespace(app=shop.app)
     SweepStep(worker).start(worker)
