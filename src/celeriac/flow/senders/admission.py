@@ -38,6 +38,7 @@ from celeriac.flow.senders.named_calls import NamedCallKeys
 from celeriac.flow.senders.places import LinePlaces
 from celeriac.flow.senders.requests import StoreRequests, report_outage
 from celeriac.flow.senders.routing import MessageRouter
+from celeriac.flow.senders.staged_keys import StagedKeys
 from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
 from celeriac.message.pickled import is_marked_as_pickled
@@ -71,6 +72,7 @@ class FlowAdmission:
         self.named_calls = NamedCallKeys(context, requests, self.places)
         self.chosen_ids = ChosenIds(context, dependencies, requests)
         self.bounded_queues = bounds.queues
+        self._staged_keys = StagedKeys(context)
 
     def claim(
         self, message: TaskMessage, is_unsent: Callable[[str], bool] | None, send: Send
@@ -97,6 +99,7 @@ class FlowAdmission:
         is_new = message.ticket is None and not message.is_repeat
         if is_new and message.call and policy.ordered:
             self._refuse_delay(message)
+            self._staged_keys.follow_staged_calls(message)
             assign_own_ticket(message, message.call)
         message.ticket = message.ticket or permit_ticket_of_task_id(message.id)
         if not message.is_awaiting_claim:
