@@ -195,6 +195,7 @@ CASES = {
         "A child in a `call` of a group", 200, partial(run_parent, "call_a_group", queue="default")
     ),
     "receive": Case("`receive` and `tell`", 100, receive),
+    "poll": Case("A round of `poll`", 100, partial(run_parent, "poll_in_rounds")),
     "stream": Case("A value of a stream", 400, read_stream),
     "progress": Case("`Operator.progress`, for each child", 400, poll_progress),
     "failure": Case("A failure and its dead letter", 200, fail),

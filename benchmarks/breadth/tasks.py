@@ -64,13 +64,24 @@ def call_in_a_row(count: int) -> None:
 
 @app.task(name="call_in_a_loop")
 def call_in_a_loop(count: int) -> None:
-    celeriac.for_each("numbers", list(range(count)), lambda number: celeriac.call("child", double.s(number)))
+    celeriac.for_each("numbers", list(range(count)), double.s)
     tick(0)
 
 
 @app.task(name="call_a_group")
 def call_a_group(count: int, queue: str) -> None:
     celeriac.call("children", group(double.s(number).set(queue=queue) for number in range(count)))
+    tick(0)
+
+
+@app.task(name="poll_in_rounds")
+def poll_in_rounds(count: int) -> None:
+    def is_last_round() -> bool:
+        with Path(celeriac.step_key("rounds")).open("ab") as rounds:
+            rounds.write(b".")
+            return rounds.tell() == count
+
+    celeriac.poll("job", is_last_round, every="10ms")
     tick(0)
 
 

@@ -166,6 +166,10 @@ def defer(_: Any) -> None:
     raise NotNow("SHOP-001", "not yet", wait=timedelta(milliseconds=100))
 
 
+def poll(_: Any) -> None:
+    celeriac.poll("job", bool, every="100ms")
+
+
 def soon() -> datetime:
     return datetime.now(UTC) + timedelta(seconds=1)
 
@@ -279,5 +283,6 @@ WAYS = (
         first_attempt=retry_uncounted_in_outbox,
     ),
     Way("deferral", "A run after `NotNow`", delay, first_attempt=defer),
+    Way("poll", "A run after a round of `poll`", delay, first_attempt=poll),
     Way("replay", "A replayed dead letter", delay, first_attempt=raising(NeedsReplay)),
 )
