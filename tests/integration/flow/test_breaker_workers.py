@@ -132,14 +132,14 @@ def test_open_breaker_admits_one_probe_per_cool_down(shop, service, eventually):
     app = app_of(shop)
     sent = [app.send_task("shop.call") for _ in range(12)]
     up.wait_for_log("lets one call through")
-    eventually(lambda: up.log.count("breaker service is open") >= 2)
+    up.wait_for_log("breaker service stays open")
     service.works = True
     outcomes = [str(result.get(timeout=60, propagate=False)) for result in sent]
     assert up.stop() == 0
     assert "breaker service is closed" in up.log
 
     # Each failed probe reopened the breaker. Two other workers may have been admitted just before it first opened.
-    openings = up.log.count("breaker service is open")
+    openings = up.log.count("breaker service is open") + up.log.count("breaker service stays open")
     assert 4 <= service.failures - (openings - 1) <= 6, up.log
     fourth_failure, first_success = service.calls[3], service.calls[service.failures]
     assert first_success - fourth_failure >= openings * COOL_DOWN_S * 0.9 - 0.2
