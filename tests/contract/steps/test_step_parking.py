@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 from celery import group
+from redis import Redis
 
 import celeriac
 from applications.shop import Shop
@@ -22,7 +23,7 @@ from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import dependency_wait_deadline
 from celeriac.flow.waits.parking import is_alternative
 from celeriac.flow.waits.waking import Waker
-from celeriac.message import wire
+from celeriac.message import TaskMessage, wire
 from celeriac.steps.journals import administration
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.steps.runs.suspending import Waits
@@ -165,6 +166,23 @@ def test_a_late_confirmation_leaves_the_timer_of_the_next_wait(shop, before, kee
     tell(shop, "paid")
     waiting, timer = (decode_stored_message(entry.message) for entry in sorted(parked(shop)))
     assert dependency_wait_deadline(timer) == dependency_wait_deadline(waiting) < first.until
+
+
+@on_one_store
+def test_a_full_redis_parks_accepted_work_but_no_new_task(shop, coordination_url):
+    message = TaskMessage(b"[]", "application/json", "utf-8", {"id": "dependent", "task": "work"})
+    message.after, message.place = ["after/first"], 1
+    parker = shop.flow.dispatcher.parker
+    with Redis.from_url(coordination_url) as client:
+        client.config_set("maxmemory", 1)
+        try:
+            with pytest.raises(CoordinationUnavailable) as raised:
+                parker.park([message], is_new=True)
+            assert (raised.value.is_store_full, parked(shop)) == (True, [])
+            assert parker.park([message], is_new=False) == ([], [])
+        finally:
+            client.config_set("maxmemory", 0)
+    assert [entry.ticket for entry in parked(shop)] == ["dependent"]
 
 
 # The first of several events.

@@ -62,10 +62,11 @@ end
 for _, item in ipairs(parks) do
   local number, name, ticket = item[1], item[2], item[4]
   local _, _, _, _, messages = keys_of(number)
-  if redis.call('HEXISTS', messages, ticket) == 1 and not unpark(number, ticket) then
-    redis.call('SREM', handoffs, name .. '\0' .. ticket)
+  -- After a removal, a full server would accept a new task.
+  if redis.call('HEXISTS', messages, ticket) == 1 then
+    unpark(number, ticket)
+    drop_handoff(name, ticket, messages)
   end
-  redis.call('HDEL', messages, ticket)
   park(name, number, unpack(item, 3, 10))
 end
 
