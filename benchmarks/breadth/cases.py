@@ -1,5 +1,6 @@
 """The features that are measured. A case handles `count` items, and measures one block."""
 
+import math
 import time
 from collections.abc import Callable
 from functools import partial
@@ -26,7 +27,7 @@ class Case(NamedTuple):
 
 
 def send_each(task: str, meter: Meter, count: int, *, calls_per_key: int = 1, **options: object) -> None:
-    customers = meter.new_customers(count // calls_per_key) * calls_per_key
+    customers = (meter.new_customers(math.ceil(count / calls_per_key)) * calls_per_key)[:count]
     with meter.measured():
         with meter.backlog():
             for customer in customers:
