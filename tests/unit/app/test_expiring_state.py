@@ -76,7 +76,7 @@ def test_only_waiting_tasks_keep_their_claims(deploy, redis_server, tmp_path):
     move_coordination(new.plan, old.plan.coordination, lambda: new.app)
 
     assert new.a.delay("queued").id == queued.id
-    assert new.a.delay("later").id == later.id
+    assert new.a.apply_async(["later"], countdown=3600).id == later.id
     assert new.a.delay("gone").id != gone.id
     assert new.a.delay("revoked").id != revoked.id
     assert new.work().count("queued") == 1
