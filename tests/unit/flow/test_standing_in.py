@@ -295,6 +295,12 @@ def test_own_next_run_cancels_nothing(open_site: OpenSite, way: str) -> None:
     assert first.state == "SUCCESS"
 
 
+def test_call_with_a_callback_cancels_nothing(open_site: OpenSite) -> None:
+    site = open_site(CANCEL)
+    results = [site.send("delay", 1), site.echo.apply_async([2], link=site.shop.b.si("linked"))]
+    assert site.finish(results) == [1, 2]
+
+
 def test_step_of_a_workflow_is_not_cancelled(open_site: OpenSite) -> None:
     site = open_site(CANCEL)
     workflow = chain(site.echo.si("step"), site.shop.b.s()).delay()

@@ -19,11 +19,16 @@ def continues_workflow(task_id: object) -> bool:
     return has_returned or task_id == request.id or sender.name == "celery.chord_unlock"
 
 
-def is_own_workflow(message: TaskMessage) -> bool:
-    """Return whether a unique task's function is sending an equal call as a step, which must not be merged into it."""
+def has_successors(message: TaskMessage) -> bool:
+    """Return whether a call that is being sent has a callback, later steps or a chord's body."""
+    # The body is a tuple until it is encoded.
+    canvas = message.body[2] if isinstance(message.body, tuple) else None
+    return any(map((canvas or {}).get, ("callbacks", "chain", "chord")))
+
+
+def is_sent_by_equal_call(message: TaskMessage) -> bool:
+    """Return whether a unique task's function is sending its own next run, which must not be merged into it."""
     sender = current_task()
-    if sender is None or continues_workflow(message.id) or not isinstance(message.body, tuple):
+    if sender is None or continues_workflow(message.id):
         return False
-    canvas = message.body[2] or {}
-    is_step = any(map(canvas.get, ("callbacks", "chain", "chord")))
-    return is_step and received_message(sender.request).claim == message.claim
+    return received_message(sender.request).claim == message.claim
