@@ -69,6 +69,16 @@ def merge_at_worker(meter: Meter, count: int) -> None:
         meter.wait_for_runs(1)
 
 
+def supersede(meter: Meter, count: int) -> None:
+    customers = meter.new_customers(count)
+    for customer in customers:
+        app.tasks["superseding"].apply_async((customer,), countdown=3600)
+    with meter.measured():
+        for customer in customers:
+            app.tasks["superseding"].delay(customer)
+        meter.wait_for_runs(count)
+
+
 def run_steps(meter: Meter, count: int) -> None:
     with meter.measured():
         tasks.run_steps.delay(count)
@@ -172,6 +182,10 @@ CASES = {
     "unique": Case("`unique`", 200, partial(send_each, "unique")),
     "sender-merge": Case("A duplicate that its sender merges", 400, merge_at_sender),
     "worker-merge": Case("A duplicate that a worker merges", 100, merge_at_worker),
+    "cancel-mode": Case(
+        '`on_conflict = "cancel"`, without a conflict', 200, partial(send_each, "superseding")
+    ),
+    "supersede": Case("A call that cancels a waiting one", 50, supersede),
     "debounce": Case("`debounce`", 200, partial(send_each, "debounced")),
     "limit": Case("`concurrency`, reached", 200, partial(send_each, "limited")),
     "keyed-limit": Case(

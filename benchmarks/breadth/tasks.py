@@ -11,7 +11,7 @@ from benchmarks.harness.ticks import tick
 OUTAGE = Path("outage")
 _TRIVIAL_TASKS = (
     "plain", "keyed", "encrypted", "unique", "debounced", "limited", "limited_by_key", "ordered",
-    "fair", "rated", "rated_by_name", "guarded", "unfinished", "multi_limited",
+    "fair", "rated", "rated_by_name", "guarded", "unfinished", "multi_limited", "superseding",
 )  # fmt: skip
 
 app = celeriac.create_app()

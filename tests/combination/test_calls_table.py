@@ -34,8 +34,8 @@ region = "{region}"
 queue_name_prefix = "{prefix}-"
 wait_time_seconds = 1
 """
-#: The rows and columns that the testing guide lists as differences from a real worker.
-NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length"}
+#: The rows and columns that the testing guide lists as differences from a real worker, or that stop a running task.
+NOT_WITHOUT_WORKER = {"spool", "time_limit", "soft_time_limit", "max_length", "supersede"}
 NOT_IN_MODE = {"manual": NOT_WITHOUT_WORKER, "inline": {*NOT_WITHOUT_WORKER, "debounce", "unique", "batch"}}
 #: In these cells, a call must arrive while another is running.
 NEED_OVERLAP = "^apply_outside__(concurrency|key|key_position|limit|limit_key|unique)$"
