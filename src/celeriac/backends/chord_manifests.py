@@ -4,6 +4,7 @@ Without a manifest the body exists only in the parts' messages, and is lost with
 """
 
 import base64
+import hashlib
 import json
 import time
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from kombu.utils import json as kombu_json
 lazy from celery import Celery
 
 from celeriac.message import TaskMessage
+from celeriac.redaction import redacted_url
 from celeriac.security import message_guard_of
 
 #: The maximum number of chords being sent. Older entries belong to sends that were abandoned.
@@ -31,6 +33,7 @@ class ChordManifest(msgspec.Struct, frozen=True, kw_only=True):
         parts: For each part in header order, the ids of its task and of its predecessors. Empty if they are unknown.
         sent_at: Seconds since the epoch.
         may_be_unsent: It was sent through the outbox, so its transaction may have been rolled back.
+        is_foreign: Another deployment that shares the result backend has sent it to another broker.
     """
 
     group_id: str
@@ -38,6 +41,7 @@ class ChordManifest(msgspec.Struct, frozen=True, kw_only=True):
     parts: tuple[tuple[str, ...], ...]
     sent_at: float
     may_be_unsent: bool = False
+    is_foreign: bool = False
 
 
 class ChordsBeingSent:
@@ -68,6 +72,7 @@ class ChordsBeingSent:
         try:
             encoded = json.loads(kombu_json.dumps(body))
             note = {"at": time.time(), "parts": parts, **_encrypt_or_sign_body(app, group_id, encoded)}
+            note["by"] = _describe_deployment(app)
             if getattr(app.amqp, "is_sending_in_transaction", False):
                 note["unsent"] = True
             return json.dumps(note).encode()
@@ -83,13 +88,25 @@ def decode_manifest(app: Celery, group_id: str, note: bytes) -> ChordManifest:
     """
     manifest = json.loads(note)
     body = maybe_signature(_verify_and_decrypt_body(app, group_id, manifest), app=app)
+    sender, own = manifest.get("by"), _describe_deployment(app)
     return ChordManifest(
         group_id=group_id,
         body=body,
         parts=decode_header_task_ids(note),
         sent_at=manifest["at"],
         may_be_unsent=manifest.get("unsent", False),
+        is_foreign=bool(sender and own) and set(sender).isdisjoint(own),
     )
+
+
+def _describe_deployment(app: Celery) -> list[str]:
+    """Return digests of the broker's address and of the plan's name. A process of one deployment shares either."""
+    if (runtime := getattr(app, "celeriac", None)) is None:
+        return []
+    plan, options = runtime.plan, app.conf.broker_transport_options or {}
+    prefix = options.get("global_keyprefix") or options.get("queue_name_prefix") or ""
+    texts = (redacted_url(plan.broker), f"{plan.name}/{plan.environment or ''}")
+    return [hashlib.sha256(f"{text} {prefix}".encode()).hexdigest()[:8] for text in texts]
 
 
 def decode_header_task_ids(note: bytes) -> tuple[tuple[str, ...], ...]:

@@ -201,9 +201,12 @@ def open_broker_admin(plan: Plan) -> BrokerAdmin:
 
 
 def read_unfinished_chord(app: Any, group_id: str) -> ChordManifest | None:
-    """Return an unfinished chord, or None if it has ended or its publisher did not record it."""
+    """Return an unfinished chord, or None if it has ended, is another deployment's, or was not recorded."""
     encoded_manifest = app.backend.chords.read_stored_body_and_header_ids(group_id)
-    return None if encoded_manifest is None else decode_manifest(app, group_id, encoded_manifest)
+    if encoded_manifest is None:
+        return None
+    chord = decode_manifest(app, group_id, encoded_manifest)
+    return None if chord.is_foreign else chord
 
 
 def has_ended(backend: ChordBackend, chord: ChordManifest) -> bool:
