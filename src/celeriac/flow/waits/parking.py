@@ -297,6 +297,6 @@ def _alternatives_of(message: TaskMessage) -> Iterator[TaskMessage]:
     """Yield a copy that waits for each item of `or_after`. A process of release 0.8 publishes it like any other."""
     for item in message.or_after:
         copy = message.copy()
-        copy.headers.pop(wire.CHILDREN, None)
+        copy.forget_children()
         direct_to(copy, item)
         yield copy
