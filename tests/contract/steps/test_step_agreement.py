@@ -291,3 +291,16 @@ def test_a_body_that_now_returns_its_signature_finds_the_children_that_it_has_se
     deploy(lambda: celeriac.for_each("customers", ["ann", "bob"], send.s))
     shop.drain()
     assert (outcome(shop, result), shop.ran) == (2, ["ann", "bob"])
+
+
+@pytest.mark.parametrize("collect", [list, tuple, iter, lambda members: (member for member in members)])
+def test_a_body_that_returns_signatures_without_a_group_is_refused(shop, collect):
+    send = shop.task(lambda name: name)
+
+    @shop.task
+    def send_all():
+        celeriac.for_each("names", ["ann", "bob"], lambda names: collect(map(send.s, names)), batch=2)
+
+    result = send_all.delay()
+    shop.drain()
+    assert (result.state, result.result.code) == ("FAILURE", "TASK-026")

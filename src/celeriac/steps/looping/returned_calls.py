@@ -1,11 +1,13 @@
 """Calls the signature that a loop's body has returned. It is stored, so that the body does not run after the wait."""
 
 from collections import UserList
+from types import GeneratorType
 from typing import Any
 
 from celery.canvas import Signature
 from msgspec.structs import replace
 
+from celeriac.steps.arguments import misuse
 from celeriac.steps.runs.run import ResumableRun
 from celeriac.steps.runs.scopes import Mode, Scope
 lazy from celeriac.steps.children.calls import acall, call
@@ -14,6 +16,17 @@ lazy from celeriac.steps.children.calls import acall, call
 _NAME = "returned call"
 #: Follows the call's name in the name of the entry that stores the signature.
 _SIGNATURE = "\tsignature"
+
+
+def refuse_several_signatures(loop: str, result: object) -> None:
+    """Raise `StepError` if a body has returned signatures without a group, or an iterator whose work has not run."""
+    has_signatures = isinstance(result, list | tuple) and any(isinstance(it, Signature) for it in result)
+    if has_signatures or isinstance(result, GeneratorType | map):
+        raise misuse(
+            loop,
+            f"its body has returned a {type(result).__name__}, whose items the loop would not run",
+            "return group(…) to call several signatures, and otherwise None",
+        )
 
 
 async def call_signature(mode: Mode, signature: Signature, name: str = _NAME) -> None:
