@@ -8,7 +8,7 @@ import pytest
 from celery import chain, chord
 
 import celeriac
-from applications.inline_shop import SkipMinutes
+from applications.inline_shop import MakeShop, SkipMinutes
 from applications.merging_site import OpenSite, Site
 from celeriac import Debounce, Policy, Unique
 from celeriac.flow.merging.at_worker import UnclaimedCallMerger
@@ -293,6 +293,41 @@ def test_own_next_run_cancels_nothing(open_site: OpenSite, way: str) -> None:
     first = site.send("delay", 1)
     assert site.shop.work(lambda: len(site.shop.ran) == 2) == [1, 2]
     assert first.state == "SUCCESS"
+
+
+def test_superseding_parent_keeps_the_limit_of_its_ordered_child(make_shop: MakeShop) -> None:
+    shop = make_shop(
+        tasks={
+            "latest": Policy(unique=Unique(on_conflict="cancel", key="branch")),
+            "deploy": Policy(key="tenant", concurrency=2, ordered=True),
+        }
+    )
+
+    @shop.task
+    def deploy(tenant: str, name: str) -> None:
+        with celeriac.on_cancel("undo", shop.ran.append, f"undo {name}"):
+            celeriac.step("create", shop.ran.append, name)
+            celeriac.sleep("wait", "1h")
+
+    @shop.task
+    def latest(branch: list[str], name: str) -> None:
+        with celeriac.on_cancel("wait for the child", int):
+            celeriac.call("deploy", deploy.s(branch[0], name))
+
+    def send(tenant: str, branch: str, name: str) -> None:
+        latest.delay([tenant, branch], name)
+        shop.work()
+
+    for tenant, branch, name in (
+        ("a", "x", "x1"),
+        ("a", "y", "y1"),
+        ("b", "x", "other tenant"),
+        ("a", "x", "x2"),
+    ):
+        send(tenant, branch, name)
+    shop.work(lambda: "x2" in shop.ran)
+    send("a", "z", "over the limit")
+    assert shop.ran == ["x1", "y1", "other tenant", "undo x1", "x2"]
 
 
 def test_call_with_a_callback_cancels_nothing(open_site: OpenSite) -> None:
