@@ -161,6 +161,9 @@ def staging_restored_from_a_backup_of_production(world):
     with psycopg.connect(production) as source, psycopg.connect(staging) as target:
         for key, value in source.execute("SELECT key, value FROM celeriac.celeriac_documents"):
             target.execute("UPDATE celeriac.celeriac_documents SET value = %s WHERE key = %s", (value, key))
+    sender = world.start(tasks=LIMITED, state=staging, broker=world.redis(2), host="staging")
+    sender.send_task("mail")
+    assert forecast_from_servers(sender.celeriac.plan) == []
     world.let_claims_expire(staging)
     world.deploy(state=staging, broker=world.redis(2), host="staging")
 

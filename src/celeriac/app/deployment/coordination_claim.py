@@ -59,10 +59,17 @@ _PREFIX_OPTIONS = ("global_keyprefix", "queue_name_prefix")
 
 
 class _Claim(msgspec.Struct, frozen=True):
-    """The broker of the running workers: its id, and a digest of its URL."""
+    """The deployment of the running workers.
+
+    Attributes:
+        broker: Its broker's id.
+        address: A digest of that broker's URL.
+        store_place: See `_place_of`.
+    """
 
     broker: str
     address: str
+    store_place: str = ""
 
 
 class _Owner(msgspec.Struct, frozen=True):
@@ -115,7 +122,7 @@ class CoordinationClaim:
             is_own = is_present(self._name_for_file(self._file, noted or self._address))
             return None if is_own else _shared_store_error(self._plan)
         claim = _decode(self._read_document(self._key))
-        if claim is None or (noted := self._read_id()) is None:
+        if claim is None or self._may_be_copy(claim) or (noted := self._read_id()) is None:
             return None
         # A broker that has restarted empty lacks its id until a worker restores it.
         is_own = claim.broker == noted if noted else claim.address == self._address
@@ -186,6 +193,11 @@ class CoordinationClaim:
         """Delete the id of a broker that has been closed, so that its next deployment is a new one."""
         with suppress(Exception), self._broker.open() as notes:
             notes.delete(self._note)
+
+    def _may_be_copy(self, claim: _Claim) -> bool:
+        """Return whether a claim may have come with a backup. A starting worker finds that out by waiting."""
+        place = self._store_place
+        return bool(place and claim.store_place) and claim.store_place != place
 
     def _acquire_file(self, file: Path) -> None:
         noted = self._read_id()
@@ -297,7 +309,7 @@ class CoordinationClaim:
         return b""
 
     def _write_claim(self, store: Coordination, version: int, broker: str) -> bool:
-        value = msgspec.json.encode(_Claim(broker, self._address))
+        value = msgspec.json.encode(_Claim(broker, self._address, self._store_place))
         self._seen_version = store.compare_and_swap(self._key, version, value, _TTL)
         return self._seen_version != ABSENT
 
@@ -427,5 +439,5 @@ def _shared_store_error(plan: Plan, *, is_running: bool = True) -> OtherStore:
         at=f"[celeriac].coordination, {redacted_url(plan.coordination)}",
         fix=f"for a separate deployment, set {separate}, and give it its own `state` too. If this broker replaces "
         "the other one, first run `celeriac move --to URL` with the old plan, or stop the old workers and "
-        "run `celeriac move --forget` with this one",
+        "run `celeriac move --forget` with this one. A killed worker counts as running for up to a minute",
     )
