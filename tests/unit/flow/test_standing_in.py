@@ -1,5 +1,7 @@
 """A call is merged only into one that really stands in for it, and waits for that without polling."""
 
+import asyncio
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
@@ -311,8 +313,7 @@ def test_superseding_parent_keeps_the_limit_of_its_ordered_child(make_shop: Make
 
     @shop.task
     def latest(branch: list[str], name: str) -> None:
-        with celeriac.on_cancel("wait for the child", int):
-            celeriac.call("deploy", deploy.s(branch[0], name))
+        celeriac.call("deploy", deploy.s(branch[0], name))
 
     def send(tenant: str, branch: str, name: str) -> None:
         latest.delay([tenant, branch], name)
@@ -328,6 +329,59 @@ def test_superseding_parent_keeps_the_limit_of_its_ordered_child(make_shop: Make
     shop.work(lambda: "x2" in shop.ran)
     send("a", "z", "over the limit")
     assert shop.ran == ["x1", "y1", "other tenant", "undo x1", "x2"]
+
+
+@pytest.mark.parametrize("shape", ["child", "grandchild", "second call", "coroutines", "own cleanup"])
+def test_newer_call_starts_after_the_cleanups_of_all_descendants(
+    make_shop: MakeShop, skip_minutes: SkipMinutes, shape: str
+) -> None:
+    shop = make_shop(tasks={"latest*": Policy(unique=Unique(on_conflict="cancel", key=""))})
+
+    def tear_down() -> None:
+        celeriac.sleep("slow", "1m")
+        celeriac.step("delete", shop.ran.append, "deleted")
+
+    @shop.task
+    def deploy() -> None:
+        with celeriac.on_cancel("undo", tear_down):
+            celeriac.sleep("wait", "1h")
+
+    @shop.task
+    def middle() -> None:
+        celeriac.call("deploy", deploy.s())
+
+    @shop.task
+    def latest(is_new: bool) -> None:
+        if is_new:
+            shop.ran.append("new")
+            return
+        if shape == "second call":
+            celeriac.call("first", shop.b.s("first"))
+        with celeriac.on_cancel("own", shop.ran.append, "own") if shape == "own cleanup" else nullcontext():
+            celeriac.call("deploy", middle.s() if shape == "grandchild" else deploy.s())
+
+    @shop.task
+    async def latest_async(is_new: bool) -> None:
+        if is_new:
+            shop.ran.append("new")
+            return
+        await asyncio.gather(celeriac.acall("one", deploy.s()), celeriac.acall("two", deploy.s()))
+
+    task = latest_async if shape == "coroutines" else latest
+    older = task.delay(False)
+    shop.work()
+    newer = task.delay(True)
+    assert "new" not in shop.work()
+    skip_minutes(shop, 2)
+    shop.work(newer.ready)
+    before = {
+        "second call": ["first", "deleted"],
+        "coroutines": ["deleted"] * 2,
+        "own cleanup": ["deleted", "own"],
+    }
+    assert shop.ran == [*before.get(shape, ["deleted"]), "new"]
+    assert older.state == "REVOKED"
+    assert not shop.take_dead_letters()
 
 
 def test_call_with_a_callback_cancels_nothing(open_site: OpenSite) -> None:
