@@ -130,6 +130,10 @@ class TaskOutcomeRecorder:
         if self._overrides.plan_uses_task_dependencies():
             self._report([_TaskOutcome(task_id, state, has_result, time.monotonic()) for task_id in task_ids])
 
+    def record_dropped_call(self, task_id: str) -> None:
+        """Record that a call will not run although its result says SUCCESS. Raises `CoordinationError` in an outage."""
+        self._dispatcher.publish_released_tasks(self._dependencies.record_dropped_call(task_id))
+
     def record_outcomes_now(self, task_ids: list[str], state: str, *, has_result: bool = False) -> None:
         """Like `record_outcomes`, for a caller that has no message to keep. A failure is repeated in the background."""
         try:
