@@ -77,6 +77,13 @@ class PermitQueueSpec(NamedTuple):
         return self.capacity == 1 or self.is_ordered
 
 
+class QueueName(NamedTuple):
+    """The parts of a permit queue's name. A newer release may have further kinds."""
+
+    kind: str
+    subject: str
+
+
 class ParkedTaskGroup(NamedTuple):
     """The kind, limit family and broker queue by which parked tasks are grouped for counting."""
 
@@ -115,14 +122,18 @@ class StoreKeyNames:
             return f"{self.prefix}{_LIKE_PAUSES[kind]}{subject}"
         return f"{self.prefix}{kind}/{digest_if_too_long(subject, 100)}"
 
-    def parse_permit_queue_name(self, name: str) -> tuple[str, str]:
+    def parse_permit_queue_name(self, name: str) -> QueueName:
         """Return the kind and subject of a permit queue."""
         name = name.removeprefix(self.prefix)
         for kind, start in _LIKE_PAUSES.items():
             if name.startswith(start):
-                return kind, name.removeprefix(start)
+                return QueueName(kind, name.removeprefix(start))
         kind, _, subject = name.partition("/")
-        return kind, subject
+        return QueueName(kind, subject)
+
+    def kind_of(self, queue: str) -> str:
+        """Return the kind of a permit queue."""
+        return self.parse_permit_queue_name(queue).kind
 
     def parked_group_label(self, group: ParkedTaskGroup) -> str:
         """Return the string under which a group of parked tasks is stored."""

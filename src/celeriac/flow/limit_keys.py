@@ -61,7 +61,7 @@ def limit_of_queue(names: StoreKeyNames, policy: Policy, message: TaskMessage, q
         subjects = limit, f"{limit}={key_in_limit(message, limit)}"
         if queue in (names.permit_queue_name(kind, each) for kind in SHARED_KINDS for each in subjects):
             return limit
-    return names.parse_permit_queue_name(queue)[1].partition("=")[0]
+    return names.parse_permit_queue_name(queue).subject.partition("=")[0]
 
 
 def _stated_position(policy: Policy, path: str) -> int | None:

@@ -46,7 +46,7 @@ def test_slow_renewal_does_not_extend_the_time_for_which_a_permit_is_trusted(
         return renewed
 
     store.renew = renew_with_late_reply
-    assert held.acquire(ConcurrencyPermitRequest("limit", 1, "task", 1), "task", leases.new_run_id())
+    assert held.acquire(ConcurrencyPermitRequest("limit", 1, "task", 1), "task", leases.new_run_id()).permit
     clock.now += 10
     held._renew_permits()
     assert list(held.seconds_left().values()) == [leases.validity_s() - 12]
@@ -79,8 +79,16 @@ def test_redelivered_task_frees_the_permit_of_its_dead_run(
     limit = flow.context.names.permit_queue_name("task", "a")
     applicant = ConcurrencyPermitRequest(limit, capacity, "task", 1)
     dead = flow.context.permits.acquire(applicant, "dead", leases.LEASE).permit
-    again = flow.leases.acquire(applicant, "task", "again")
+    again = flow.leases.acquire(applicant, "task", "again").permit
     assert flow.context.permits.renew([dead, again], leases.LEASE) == [False, True]
+
+
+@pytest.mark.parametrize("key", ["", "acme", "a:b:", ":", "!"])
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_name_of_a_run_keeps_its_key_and_its_order(key: str, is_ordered: bool) -> None:
+    name = leases.new_run_id(key, is_ordered=is_ordered)
+    run = leases.RunId.parse(name)
+    assert (run.key, run.is_ordered, str(run)) == (key, is_ordered, name)
 
 
 def test_key_that_is_not_valid_unicode_is_limited_like_any_other(make_shop: MakeShop) -> None:

@@ -11,6 +11,8 @@ import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
+from enum import Enum, auto
+from typing import NamedTuple
 
 from celeriac.coordination.permits import ORDERED_RUN, ConcurrencyPermitRequest, Permit
 from celeriac.events import emit
@@ -26,6 +28,61 @@ LEASE = timedelta(seconds=20)
 _MAX_RUN_LENGTH = 200
 
 
+class RunId(NamedTuple):
+    """The name under which a run holds a permit.
+
+    Attributes:
+        unique: "host:pid:random", from which a process on the same host can tell whether the run has died.
+        key: The task's key, by which the runs of a shared limit are counted.
+        is_ordered: Whether no other task may overtake it. See `ORDERED_RUN`.
+    """
+
+    unique: str
+    key: str = ""
+    is_ordered: bool = False
+
+    @classmethod
+    def parse(cls, text: str) -> RunId:
+        """Parse a stored name."""
+        parts = text.removesuffix(ORDERED_RUN).split(":")
+        return cls(":".join(parts[:3]), ":".join(parts[3:-1]), text.endswith(ORDERED_RUN))
+
+    def __str__(self) -> str:
+        # The last colon keeps the end of a key from being read as `ORDERED_RUN`.
+        text = f"{self.unique}:{self.key}:" if self.key else self.unique
+        return text + ORDERED_RUN if self.is_ordered else text
+
+
+class _Refusal(Enum):
+    """Why the store has refused to renew a permit."""
+
+    #: The renewal was late, so another task may have the permit.
+    EXPIRED = auto()
+    #: The renewal was in time, so the store has lost its data.
+    FORGOTTEN = auto()
+
+
+class _Lease(NamedTuple):
+    """`renewed_at` is the monotonic time before the latest request that has succeeded."""
+
+    renewed_at: float
+    refusal: _Refusal | None = None
+
+    def seconds_left(self, now: float) -> float | None:
+        if self.refusal is _Refusal.EXPIRED:
+            return None
+        if self.refusal is _Refusal.FORGOTTEN:
+            return math.inf
+        return self.renewed_at + validity_s() - now
+
+
+class Acquisition(NamedTuple):
+    """A permit, or None if the task must wait, and the value of the document that was read with it."""
+
+    permit: Permit | None
+    document: bytes | None
+
+
 class _Permits:
     """The permits that one process holds or renews."""
 
@@ -34,9 +91,10 @@ class _Permits:
         self.own: dict[Permit, HeldPermit] = {}
         #: Whether the main process renews `own`.
         self.are_shared = False
-        #: The monotonic time before the latest successful renewal. After a refused one, it is None if the permit may
-        #: have expired, and infinite if the store has lost it.
-        self.renewed_at: dict[Permit, float | None] = {}
+        self.leases: dict[Permit, _Lease] = {}
+
+    def lease_of(self, held: HeldPermit) -> _Lease:
+        return self.leases.get(held.permit) or _Lease(held.acquired_at)
 
 
 class HeldPermitLeases:
@@ -65,14 +123,10 @@ class HeldPermitLeases:
         """Stop renewing until the next permit is acquired."""
         self._loop.stop()
 
-    def acquire(self, applicant: ConcurrencyPermitRequest, task_id: str, run: str) -> Permit | None:
-        """Return a permit, or None if the task must wait. Raises `CoordinationError` during an outage."""
-        return self.acquire_and_read(applicant, task_id, run, None)[0]
-
-    def acquire_and_read(
-        self, applicant: ConcurrencyPermitRequest, task_id: str, run: str, document: str | None
-    ) -> tuple[Permit | None, bytes | None]:
-        """Like `acquire`, and return the value of a document without another request."""
+    def acquire(
+        self, applicant: ConcurrencyPermitRequest, task_id: str, run: str, document: str | None = None
+    ) -> Acquisition:
+        """Ask for a permit, and read a document in the same request. Raises `CoordinationError` during an outage."""
         store = self._context.permits
         # Measure from before the request, so that a slow reply cannot extend the lease.
         requested_at = time.monotonic()
@@ -83,7 +137,7 @@ class HeldPermitLeases:
             (permit, rival), value = store.acquire_and_read(applicant, run, LEASE, document)
         # A redelivery does not prove that the earlier run has ended. The death of its process does.
         has_dead_permit = bool(rival) and not lease_holder_may_be_alive(rival)
-        if permit is not None and has_dead_permit and run.endswith(ORDERED_RUN):
+        if permit is not None and has_dead_permit and RunId.parse(run).is_ordered:
             # Only a permit under the call's own ticket keeps its turn afterwards.
             self._release([permit])
             permit = None
@@ -94,7 +148,7 @@ class HeldPermitLeases:
             self._record(permit, HeldPermit(permit, task_id, os.getpid(), requested_at))
         if has_dead_permit:
             self._release([Permit(applicant.limit, applicant.ticket, rival)])
-        return permit, value
+        return Acquisition(permit, value)
 
     def stop_renewing(self, permit: Permit) -> None:
         """Stop renewing the permit of a task that has ended."""
@@ -107,9 +161,8 @@ class HeldPermitLeases:
         then nothing would run the task again.
         """
         now = time.monotonic()
-        renewed_at = self._permits.get().renewed_at
-        times = ((held, renewed_at.get(held.permit, held.acquired_at)) for held in self._renewed_here())
-        return {held: None if at is None else at + validity_s() - now for held, at in times}
+        permits = self._permits.get()
+        return {held: permits.lease_of(held).seconds_left(now) for held in self._renewed_here()}
 
     def _record(self, permit: Permit, held: HeldPermit | None) -> None:
         permits = self._permits.get()
@@ -130,11 +183,8 @@ class HeldPermitLeases:
     def _renew_permits(self) -> None:
         permits = self._permits.get()
         requested_at = time.monotonic()
-        renewed_at = permits.renewed_at = {
-            held.permit: permits.renewed_at.get(held.permit, held.acquired_at)
-            for held in self._renewed_here()
-        }
-        valid = {permit: at for permit, at in renewed_at.items() if at is not None and at < math.inf}
+        leases = permits.leases = {held.permit: permits.lease_of(held) for held in self._renewed_here()}
+        valid = {permit: lease.renewed_at for permit, lease in leases.items() if lease.refusal is None}
         if not valid or requested_at - min(valid.values()) < LEASE.total_seconds() / 5:
             return
         results = self._context.permits.renew(list(valid), LEASE)
@@ -142,29 +192,20 @@ class HeldPermitLeases:
         still_held = {held.permit: held for held in self._renewed_here()}
         for permit, is_renewed in zip(valid, results, strict=True):
             if is_renewed:
-                renewed_at[permit] = requested_at
+                leases[permit] = _Lease(requested_at)
                 continue
             may_have_expired = time.monotonic() >= valid[permit] + validity_s()
-            renewed_at[permit] = None if may_have_expired else math.inf
+            leases[permit] = _Lease(
+                valid[permit], _Refusal.EXPIRED if may_have_expired else _Refusal.FORGOTTEN
+            )
             if permit in still_held:
                 emit("flow", "limit.lapsed", limit=permit.limit, task_id=still_held[permit].task_id)
 
 
-def new_run_id(key: str = "") -> str:
-    """Return a unique name for a run, from which a process on the same host can tell whether it has died.
-
-    Args:
-        key: The task's key, by which the runs of a shared limit are counted.
-    """
-    run = f"{socket.gethostname()[:100]}:{os.getpid()}:{os.urandom(16).hex()}"
-    # The last colon keeps the end of a key from being read as `ORDERED_RUN`.
-    with_key = f"{run}:{key}:"
-    return with_key if key and fits_in_key(with_key, _MAX_RUN_LENGTH) else run
-
-
-def key_of_run(run: str) -> str:
-    """Return the key in the name of a run, or "" if it has none."""
-    return ":".join(run.split(":")[3:-1])
+def new_run_id(key: str = "", *, is_ordered: bool = False) -> str:
+    """Return the stored form of a new `RunId`. It omits a key that does not fit."""
+    run = RunId(f"{socket.gethostname()[:100]}:{os.getpid()}:{os.urandom(16).hex()}", key, is_ordered)
+    return str(run if fits_in_key(str(run), _MAX_RUN_LENGTH) else run._replace(key=""))
 
 
 def validity_s() -> float:

@@ -70,7 +70,7 @@ class Condition(Protocol):
 
 def is_trigger(names: StoreKeyNames, stored: ParkedMessage) -> bool:
     """Return whether an entry only stands for a task that is parked elsewhere."""
-    return names.parse_permit_queue_name(stored.limit)[0] == "until" or is_alternative(stored)
+    return names.kind_of(stored.limit) == "until" or is_alternative(stored)
 
 
 def is_alternative(stored: ParkedMessage) -> bool:
@@ -209,7 +209,7 @@ class Parker:
         return self._context.store.commit(Change(parks=[entry], wakes=[queue])).handoffs
 
     def _entries_of(self, message: TaskMessage) -> Iterator[ParkTaskRequest]:
-        kind, _ = parse_dependency_header_item(message.after[0])
+        kind = parse_dependency_header_item(message.after[0]).kind
         # A redelivered message must not replace its own successor. The broker may have seen its key already.
         own = self._entry(message, self._queue_of(message), ticket_of(message), kind)
         yield own._replace(marker=_marker_of(message))

@@ -91,7 +91,7 @@ class Waker:
 
     def advance(self, message: TaskMessage, source: str) -> list[ParkedCopy]:
         """Remove the finished wait from the headers of a hand-off, and return the triggers that it no longer needs."""
-        kind, _ = self._names.parse_permit_queue_name(source)
+        kind = self._names.kind_of(source)
         if kind not in WAIT_KINDS and not (kind == "sent" and message.resume):
             return []
         triggers = self._parker.triggers_of(message)
@@ -165,7 +165,7 @@ class Waker:
 
     def _find_waiting(self, task: TaskMessage) -> ParkedMessage | None:
         found = self._context.permits.find_parked_task(ticket_of(task))
-        if found is None or self._names.parse_permit_queue_name(found[0].limit)[0] not in WAIT_KINDS:
+        if found is None or self._names.kind_of(found[0].limit) not in WAIT_KINDS:
             return None
         return found[0]
 
