@@ -4,7 +4,8 @@ from functools import partial
 
 from celeriac.flow.throttling.charges import LIMITED_RUN, OWN_CALL, LimitedRun
 from celeriac.flow.throttling.costs import whole_cost
-from celeriac.steps.runs.scopes import ASYNC, BLOCKING, Mode, drive
+from celeriac.steps.runs.current import ASYNC
+from celeriac.steps.runs.scopes import BLOCKING, Mode, drive
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.steps.waits import LONGEST_IN_PLACE_S
 from celeriac.system.clock import SYSTEM

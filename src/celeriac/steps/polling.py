@@ -23,8 +23,9 @@ from celeriac.steps.arguments import (
     seconds_of,
 )
 from celeriac.steps.journals.documents import Entry
+from celeriac.steps.runs.current import ASYNC
 from celeriac.steps.runs.run import ResumableRun
-from celeriac.steps.runs.scopes import ASYNC, BLOCKING, Mode, drive
+from celeriac.steps.runs.scopes import BLOCKING, Mode, drive
 from celeriac.steps.runs.suspending import Wait
 from celeriac.steps.runs.timeouts import TimeoutRecord
 

@@ -15,7 +15,7 @@ from celeriac.tasks.wrapping import wrap_task_run
 lazy from celeriac.backends.base import ResultBackend
 lazy from celeriac.backends.readable import readable_value
 lazy from celeriac.steps.journals.stored_errors import is_final
-lazy from celeriac.steps.runs.run import forgiven_retries
+lazy from celeriac.steps.runs.state import forgiven_retries
 lazy from celeriac.system.progress_marks import mark_progress
 lazy from celeriac.tasks.large_calls import is_unloaded
 lazy from celeriac.tasks.script_names import warn_of_script_name

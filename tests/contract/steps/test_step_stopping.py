@@ -12,7 +12,7 @@ from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.listing.approvals import find_event_waits
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
-from celeriac.steps.runs import run
+from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.tasks import deferring
 
 from .helpers import on_one_store
@@ -188,7 +188,7 @@ def test_a_task_is_suspended_before_its_time_limit(shop):
     @shop.task(time_limit=100)
     def load():
         def handle(row):
-            run.CURRENT_RUN.get().started_at -= shop.note(row)
+            CURRENT_RUN.get().started_at -= shop.note(row)
 
         celeriac.for_each("rows", [10, 45, 60, 10], handle)
 

@@ -20,7 +20,6 @@ from celeriac.steps.journals.stored_errors import is_handled, related_errors
 from celeriac.steps.runs.scopes import SCOPE, Mode, Scope
 from celeriac.steps.runs.session import Session
 from celeriac.steps.runs.stopping import POLL_S, Stopper
-from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.steps.task_code import describe_code
 
 #: Coroutines that start together have the same place. A new step waits this long for the others to reach theirs.
@@ -134,7 +133,7 @@ class Agreement:
     def _is_between_steps(self, coroutine: asyncio.Task[object]) -> bool:
         """Return whether a coroutine that the task has started may yet come to a step, as after a lock is released."""
         run, context = self._session.run, coroutine.get_context()
-        if context.get(CURRENT_RUN) is not run or coroutine is run.main_task:
+        if not run.is_current_in(context) or coroutine is run.main_task:
             return False
         scope = context.get(SCOPE)
         return scope is None or scope.retried != "" or scope in self._session.scopes()[1:]

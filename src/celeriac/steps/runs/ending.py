@@ -12,7 +12,7 @@ from celery.exceptions import TaskPredicate
 from celeriac.flow.exceptions import Cancelled
 from celeriac.protocols import TaskRequest
 from celeriac.steps.runs.interruptions import Interruption
-from celeriac.steps.runs.task_run import CURRENT_RUN
+from celeriac.steps.runs.state import RunState
 
 _ENDING_FIELD = "celeriac_ending"
 
@@ -23,12 +23,15 @@ def ending_of(request: TaskRequest) -> TaskPredicate | None:
     return ending
 
 
-def end_with(request: TaskRequest, ending: TaskPredicate) -> None:
-    """Make a run end with this exception, whatever its function does next. An eager run has sent nothing."""
+def end_with(request: TaskRequest, ending: TaskPredicate, run: RunState | None) -> None:
+    """Make a run end with this exception, whatever its function does next. An eager run has sent nothing.
+
+    Args:
+        run: The current run, which may belong to another request.
+    """
     if request.called_directly or request.is_eager:
         return
     vars(request)[_ENDING_FIELD] = ending
-    run = CURRENT_RUN.get()
     if run is not None and run.request is request and not run.has_ended:
         run.hold(_raising(ending))
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.steps.runs.run import steps_of
+from celeriac.steps.runs.current import steps_of
 from celeriac.steps.runs.scopes import BLOCKING, SCOPE, drive
 from celeriac.steps.runs.task_run import TaskRun
 

@@ -1,57 +1,33 @@
-"""What steps need to know about a task's run and its message."""
+"""The run of the current task, with its time limits and its message."""
 
-import asyncio
-import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from copy import deepcopy
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 from kombu.serialization import loads, prepare_accept_content
 
-from celeriac.flow import FlowControl
 from celeriac.flow.identity import digest_of_arguments
 from celeriac.internals.celery import EncodedBody
 from celeriac.message.received import running_message
-from celeriac.plan import Policy
-from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
+from celeriac.protocols import Args, BoundTask, Kwargs
 from celeriac.steps.journals.claiming import DeliveredCall
-from celeriac.steps.runs.output import OutputLedger
+from celeriac.steps.runs.state import RunState
 
 if TYPE_CHECKING:
     from celeriac.steps.runs.run import ResumableRun
 
-#: On a request: the number of retries that the task had used when it last made progress.
-FORGIVEN_FIELD = "celeriac_forgiven_retries"
 #: The run of the current task, unless that was called directly. It reaches the coroutines that the task starts.
 CURRENT_RUN: ContextVar[TaskRun | None] = ContextVar("celeriac-run", default=None)
-_creating = threading.Lock()
 
 
-class TaskRun(Protocol):
-    """The parts of `tasks.running.RunContext` that steps use."""
+class TaskRun(RunState, Protocol):
+    """A run with its checkpoints. `tasks.running.RunContext` implements this."""
 
     steps: ResumableRun | None
-    output: OutputLedger | None
-    has_ended: bool
     body: EncodedBody | None
     offered: Token[TaskRun | None] | None
-    started_at: float
-    main_task: asyncio.Task[Any] | None
-
-    @property
-    def task(self) -> BoundTask: ...
-    @property
-    def request(self) -> TaskRequest: ...
-    @property
-    def policy(self) -> Policy: ...
-    @property
-    def flow(self) -> FlowControl | None: ...
-    def hold(self, context: AbstractContextManager[object]) -> None: ...
-    def is_final(self, error: Exception) -> bool: ...
-    def ends_without_dead_letter(self, error: Exception) -> bool: ...
 
 
 class WorkerLimits(msgspec.Struct):
@@ -82,20 +58,6 @@ def time_limits_of(run: TaskRun) -> tuple[float | None, float | None]:
     soft_s = sent_soft or run.task.soft_time_limit or WORKER.soft_s
     hard_s = sent_hard or run.task.time_limit or WORKER.hard_s
     return soft_s, hard_s
-
-
-def is_main_caller(run: TaskRun) -> bool:
-    """Return whether the caller is the task's own coroutine or thread."""
-    if asyncio._get_running_loop() is not None:
-        return asyncio.current_task() is run.main_task
-    return run.task.request is run.request
-
-
-def output_of(run: TaskRun) -> OutputLedger:
-    """Return the ledger that a run's steps share with its stream. Either can begin first."""
-    with _creating:
-        run.output = run.output or OutputLedger()
-        return run.output
 
 
 def delivered_arguments(run: TaskRun) -> tuple[Args, Kwargs]:
