@@ -93,6 +93,27 @@ def test_a_wait_lets_the_other_coroutines_reach_their_own_waits(shop):
 
 
 @on_one_store
+def test_first_steps_that_await_the_same_event_take_one_report_each(shop):
+    async def review(reviewer):
+        answer = await celeriac.areceive("approval", key=7)
+        await celeriac.astep(f"note {reviewer}", shop.note, (reviewer, answer))
+        return answer
+
+    @shop.task
+    async def agent():
+        return await asyncio.gather(review(0), review(1))
+
+    result = agent.delay()
+    shop.drain()
+    for answer in ("yes", "no"):
+        shop.tell(answer)
+        shop.drain()
+    answers = result.get(timeout=60)
+    assert sorted(answers) == ["no", "yes"]
+    assert sorted(shop.ran) == list(enumerate(answers))
+
+
+@on_one_store
 def test_steps_work_in_threads_with_the_context_and_are_refused_in_others(shop, interrupting):
     @shop.task
     def load():
