@@ -19,7 +19,7 @@ from redis import Redis
 from celeriac import Policy
 from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_servers
 from celeriac.app.checks.startup import require_deployment_for_action
-from celeriac.app.deployment import coordination_claim
+from celeriac.app.deployment import occupancy
 from celeriac.app.deployment.store_locations import record_stores
 from celeriac.control.policies.pausing import pause
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers
@@ -76,15 +76,27 @@ class World:
         connection = self._stack.enter_context(app.connection_for_read())
         connection.Consumer([KombuQueue("default")], callbacks=[print]).consume()
 
-    def keep_running(self, worker):
-        """Let a worker renew its claim whenever a starting one waits for that."""
-        self.patch.setattr(coordination_claim, "time", SimpleNamespace(sleep=lambda _: run_chores(worker)))
+    def keep_running(self, *apps):
+        """Let workers and recorders renew their entries whenever another process waits for that."""
+        self.patch.setattr(occupancy, "time", SimpleNamespace(sleep=lambda _: list(map(run_chores, apps))))
 
-    def let_claims_expire(self, url):
+    def forbid_waiting(self):
+        self.patch.setattr(occupancy, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
+
+    def let_entries_linger(self):
+        self.patch.setattr(occupancy, "time", SimpleNamespace(sleep=lambda _: None))
+        self.patch.setattr(occupancy, "_WATCH_S", 2)
+
+    def send_and_check(self, **keys):
+        sender = self.start(tasks=LIMITED, **keys)
+        sender.send_task("mail")
+        assert forecast_from_servers(sender.celeriac.plan) == []
+
+    def let_entries_expire(self, url):
         def expire(_):
-            execute(url, "DELETE FROM celeriac.celeriac_documents WHERE key = 'shop:broker'")
+            execute(url, "DELETE FROM celeriac.celeriac_documents WHERE key LIKE 'shop:occupant:%'")
 
-        self.patch.setattr(coordination_claim, "time", SimpleNamespace(sleep=expire))
+        self.patch.setattr(occupancy, "time", SimpleNamespace(sleep=expire))
 
     def add_cache(self, url):
         caches = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": url}}
@@ -161,10 +173,9 @@ def staging_restored_from_a_backup_of_production(world):
     with psycopg.connect(production) as source, psycopg.connect(staging) as target:
         for key, value in source.execute("SELECT key, value FROM celeriac.celeriac_documents"):
             target.execute("UPDATE celeriac.celeriac_documents SET value = %s WHERE key = %s", (value, key))
-    sender = world.start(tasks=LIMITED, state=staging, broker=world.redis(2), host="staging")
-    sender.send_task("mail")
-    assert forecast_from_servers(sender.celeriac.plan) == []
-    world.let_claims_expire(staging)
+    world.let_entries_linger()
+    world.send_and_check(state=staging, broker=world.redis(2), host="staging")
+    world.let_entries_expire(staging)
     world.deploy(state=staging, broker=world.redis(2), host="staging")
 
 
@@ -281,11 +292,33 @@ def broker_replaced_while_the_old_workers_run(world):
     state = world.postgres()
     with ExitStack() as lost:
         old = world.start("worker", state=state, broker=world.own_redis(stack=lost))
-    world.let_claims_expire(state)
-    expire = coordination_claim.time.sleep
+    world.let_entries_expire(state)
+    expire = occupancy.time.sleep
     steps = [lambda _: run_chores(old), expire]
-    world.patch.setattr(coordination_claim.time, "sleep", lambda _: steps.pop(0)(None))
+    world.patch.setattr(occupancy.time, "sleep", lambda _: steps.pop(0)(None))
     world.deploy(state=state)
+
+
+@set_up
+def broker_replaced_just_after_its_processes_were_killed(world):
+    state = world.postgres()
+    for role in ROLES:
+        world.start(role, state=state)
+    world.let_entries_linger()
+    world.send_and_check(state=state, broker=world.redis(2))
+    world.patch.setattr(occupancy, "has_exited", lambda _: True)
+    world.forbid_waiting()
+    assert forecast_from_servers(world.start(state=state, broker=world.redis(2)).celeriac.plan) == []
+
+
+@set_up
+def broker_moved_while_the_old_processes_run(world):
+    state = world.postgres()
+    old = [world.start(role, state=state) for role in ROLES]
+    world.consume(old[0])
+    move_between_brokers(old[0].celeriac.plan, world.redis(1), world.redis(2))
+    world.forbid_waiting()
+    world.deploy(state=state, broker=world.redis(2))
 
 
 @set_up
@@ -460,9 +493,11 @@ def development_plan_on_heroku(world):
 
 
 @set_up
-def staging_inherits_state(world):
-    staging = {"state": world.postgres(), "broker": world.redis(2), "host": "staging", "tasks": LIMITED}
-    production = world.start("worker", state=staging["state"])
+def staging_inherits_state(world, host_name="127.0.0.1"):
+    state = world.postgres()
+    production = world.start("worker", state=state)
+    state = state.replace("127.0.0.1", host_name)
+    staging = {"state": state, "broker": world.redis(2), "host": "staging", "tasks": LIMITED}
     world.keep_running(production)
     app = world.start(**staging)
     assert_forecast(app, "APP-861")
@@ -478,6 +513,25 @@ def staging_inherits_state(world):
 
 
 @set_up
+def staging_reaches_the_state_under_another_name(world):
+    staging_inherits_state(world, "localhost")
+
+
+@set_up
+def running_deployments_of_one_environment_share_the_records(world):
+    state = world.postgres()
+    world.keep_running(world.start("recorder", state=state, coordination=world.redis(1)))
+    second = {"state": state, "broker": world.redis(2), "coordination": world.redis(2), "host": "second"}
+    assert_forecast(world.start(**second), "APP-902")
+    with refused("APP-902"):
+        require_deployment_for_action(world.start(**second).celeriac.plan, ("state",))
+    with refused("APP-902"):
+        world.start("recorder", **second)
+    world.let_entries_expire(state)
+    world.start("recorder", **second)
+
+
+@set_up
 def staging_inherits_only_the_records(world):
     state = world.postgres()
     for environment in (None, "production"):
@@ -489,6 +543,7 @@ def staging_inherits_only_the_records(world):
         require_deployment_for_action(app.celeriac.plan, ("state",))
     with refused("APP-902"):
         world.start("recorder", state=state, environment="staging", **own)
+    world.let_entries_expire(state)
     forget_former_stores(app.celeriac.plan)
     world.start("recorder", state=state, environment="staging", **own)
 
@@ -497,10 +552,12 @@ def staging_inherits_only_the_records(world):
 def staging_starts_while_production_has_no_worker(world):
     state = world.postgres()
     world.start("worker", state=state)
-    world.let_claims_expire(state)
+    world.let_entries_expire(state)
     staging = {"state": state, "broker": world.redis(2), "host": "staging"}
     with refused("APP-861"):
         world.start("worker", environment="staging", **staging)
+    with refused("APP-861"):
+        world.start(environment="staging", tasks=LIMITED, **staging).send_task("mail")
     sender = world.start(state=state, tasks=LIMITED)
     for _ in range(2):
         sender.send_task("mail")
@@ -515,7 +572,7 @@ def worker_restarts_beside_an_empty_broker_without_waiting(world):
     state = world.postgres()
     world.deploy(state=state)
     run(world.redis(1), "FLUSHDB")
-    world.patch.setattr(coordination_claim, "time", SimpleNamespace(sleep=lambda _: pytest.fail("it waits")))
+    world.forbid_waiting()
     world.deploy(state=state)
 
 

@@ -1,10 +1,11 @@
 """A process is refused before it uses another store than its deployment's, on every broker."""
 
 import json
+import math
 import shutil
-import time
 import uuid
 from contextlib import closing, nullcontext
+from functools import partial
 from types import SimpleNamespace
 
 import psycopg
@@ -17,9 +18,9 @@ from celeriac.app.checks import process as process_checks
 from celeriac.app.deployment import store_record
 from celeriac.app.deployment.broker_notes import BrokerNotes, note_name
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
+from celeriac.cli import move
 from celeriac.cli.services import _pass_start_checks
 from celeriac.control.policies.pausing import pause
-from celeriac.control.storage import moving
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers, move_coordination
 from celeriac.deadletters import DeadLetterRecorder
 from celeriac.deadletters.publisher import dead_letter_queue
@@ -335,14 +336,25 @@ def test_closed_broker_refuses_a_running_sender(process, monkeypatch):
     sender.send_task("mail")
 
 
-def test_move_takes_what_was_sent_before_the_senders_noticed(process, broker, redis_server, monkeypatch):
+@pytest.mark.parametrize(
+    ("broker", "wait_s"), [("redis", 3), pytest.param("rabbitmq", 61, marks=slow)], indirect=["broker"]
+)
+def test_move_announces_its_wait_and_takes_what_was_sent_before_the_senders_noticed(
+    process, redis_server, monkeypatch, capsys, wait_s
+):
+    def send_late(seconds):
+        assert f"waiting {wait_s} s for running senders" in capsys.readouterr().err
+        assert seconds == wait_s
+        sender.send_task("mail")
+
+    monkeypatch.setattr(process_checks, "_seconds_until_next_look", lambda *_, **__: math.inf)
+    monkeypatch.setattr(move, "time", SimpleNamespace(sleep=send_late))
     sender = process()
     sender.send_task("mail")
-    monkeypatch.setattr(
-        moving, "time", SimpleNamespace(time=time.time, sleep=lambda _: sender.send_task("mail"))
-    )
-    plan, new = sender.celeriac.plan, redis_server.database(2)
-    assert move_between_brokers(plan, broker["broker"], new, senders_notice_s=1).queues == {"default": 2}
+    plan = sender.celeriac.plan
+    wait = partial(move._wait_for_senders, plan.broker)
+    moved = move_between_brokers(plan, plan.broker, redis_server.database(2), wait_for_senders=wait)
+    assert moved.queues == {"default": 2}
 
 
 def test_new_coordination_store_is_accepted_after_its_move(process, redis_server):

@@ -8,10 +8,10 @@ from celery import Celery
 from celeriac.app.checks.local_files import find_stores_on_erased_disk, find_unnamed_coordination_store
 from celeriac.app.checks.startup import Start, find_misplaced_stores, find_unsafe_servers
 from celeriac.app.deployment.broker_notes import TIMEOUT_S
-from celeriac.app.deployment.coordination_claim import CoordinationClaim, RecordsClaim
+from celeriac.app.deployment.occupancy import OCCUPIED_STORES, occupancy_of
 from celeriac.app.deployment.queue_owners import QueueOwners
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
-from celeriac.errors import PlanError, Severity, StartRefused
+from celeriac.errors import OtherStore, PlanError, Severity, StartRefused
 from celeriac.plan import Plan
 from celeriac.plan.default_files import ends_before_broker, is_development, store_named
 from celeriac.plan.stores import StoreName
@@ -62,13 +62,13 @@ def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
             message = f"{other.message} A process that needs it would be refused on this disk."
             yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
     consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
-    claim = CoordinationClaim(plan)
-    rivals = (
-        QueueOwners(plan, consumed).find_rival(),
-        claim.find_rival() or claim.find_absent_owner(),
-        RecordsClaim(plan).find_absent_owner(),
-    )
-    yield from map(_as_problem, filter(None, rivals))
+    if rival := QueueOwners(plan, consumed).find_rival():
+        yield _as_problem(rival)
+    for occupied in OCCUPIED_STORES:
+        try:
+            occupancy_of(plan, occupied).require_no_rival()
+        except OtherStore as error:
+            yield _as_problem(error)
 
 
 def _as_problem(error: StartRefused, severity: Severity = "error") -> PlanError:

@@ -17,7 +17,7 @@ lazy from celeriac.app.checks.local_files import list_coordinated_tasks
 lazy from celeriac.app.checks.startup import (
     Start,
     admit,
-    find_refusals_of_call,
+    admit_call,
     join,
     raise_first,
     require_open_broker,
@@ -105,7 +105,7 @@ class ProcessChecks:
         if name not in self._passed_stores:
             plan = configured_plan(app)
             record = self._take_record(plan, timeout_s)
-            raise_first(find_refusals_of_call(plan, record, name, timeout_s))
+            admit_call(plan, record, name, timeout_s)
             self._record = record
             self._passed_stores.add(name)
 

@@ -6,12 +6,9 @@ from contextlib import suppress
 from celery import Celery
 
 from celeriac.app.deployment.broker_notes import BrokerNotes
-from celeriac.app.deployment.coordination_claim import (
-    RENEW_EVERY_S,
-    CoordinationClaim,
-    is_store_inside_broker,
-)
+from celeriac.app.deployment.occupancy import RENEW_EVERY_S, Occupancy, ServerOccupancy, is_inside_broker
 from celeriac.app.deployment.store_record import OwnEntries
+from celeriac.coordination import Coordination, open_coordination
 from celeriac.flow import get_flow_control
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
@@ -22,38 +19,49 @@ _RESTORE_EVERY_S = 30.0
 
 
 class Membership:
-    """Renews a process's claim, and restores its notes after the broker has lost them."""
+    """Renews a process's occupancy of a store, and restores its notes after the broker has lost them."""
 
-    def __init__(self, plan: Plan, entries: OwnEntries, claim: CoordinationClaim) -> None:
+    def __init__(self, plan: Plan, entries: OwnEntries, occupancy: Occupancy) -> None:
         self._plan = plan
         self._entries = entries
-        self._claim = claim
-        self._notes = entries.notes | claim.notes
+        self._occupancy = occupancy
+        self._notes = entries.notes | occupancy.notes
+        self._records: Coordination | None = None
         self._restored_at = time.monotonic()
 
     def list_chores(self, app: Celery) -> list[Chore]:
         """Return what the janitor must repeat while the process runs."""
-        if self._claim.expires:
-            return [Chore("claims", lambda: self.renew(app), RENEW_EVERY_S)]
+        occupancy = self._occupancy
+        if isinstance(occupancy, ServerOccupancy) and occupancy.notes:
+            return [Chore("occupants", lambda: self._renew(app, occupancy), RENEW_EVERY_S)]
         if self._notes and capabilities_of(self._plan.broker).has_server:
             return [Chore("notes", self._restore_quietly, _RESTORE_EVERY_S)]
         return []
 
-    def renew(self, app: Celery) -> None:
-        """Renew the claim if that is due. A worker that cannot reach its broker lets it expire."""
-        # Each client library has its own errors, and the worker reports an outage itself.
-        with suppress(Exception):
-            self._claim.renew(get_flow_control(app).context.store, self._reach_broker)
-
     def close(self) -> None:
         """Release this process's local files for other checkouts and deployments."""
-        self._claim.close()
+        self._occupancy.close()
+        if self._records is not None:
+            self._records.close()
         for presence in self._entries.presences:
             presence.close()
 
-    def _reach_broker(self, is_claim_missing: bool) -> None:
-        # A store inside the broker has just shown that the broker responds, and whether it has lost its data.
-        self._restore(is_urgent=is_claim_missing or not is_store_inside_broker(self._plan))
+    def _renew(self, app: Celery, occupancy: ServerOccupancy) -> None:
+        """Renew the store's entry if that is due. A process that cannot reach its broker lets it expire."""
+
+        def reach_broker(is_entry_missing: bool) -> None:
+            # A store inside the broker has just shown that the broker responds, and whether it has lost its data.
+            self._restore(is_urgent=is_entry_missing or not is_inside_broker(self._plan, occupancy.url))
+
+        # Each client library has its own errors, and the process reports an outage itself.
+        with suppress(Exception):
+            occupancy.renew(self._open_store(app, occupancy.url), reach_broker)
+
+    def _open_store(self, app: Celery, url: str) -> Coordination:
+        if url == self._plan.coordination:
+            return get_flow_control(app).context.store
+        self._records = self._records or open_coordination(url, self._plan.folder)
+        return self._records
 
     def _restore_quietly(self) -> None:
         with suppress(Exception):
