@@ -78,7 +78,7 @@ class PayloadSweeper:
             # A process that has not mounted the directory sees nothing, and must not take the turn of one that has.
             key = f"{self._context.names.prefix}payload-sweep"
             is_empty = next(self._store.objects.list(), None) is None
-            if is_empty or not self._context.store.claim(key, self._id, self._store.settings.grace):
+            if is_empty or not self._context.store.acquire(key, self._id, self._store.settings.grace):
                 return False
         sweep, self._sweep = self._sweep or self.sweep(), None
         if next(sweep, None) is not None:
