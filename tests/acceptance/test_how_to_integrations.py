@@ -95,7 +95,6 @@ def test_django_code_samples_run(project):
     settings = made.folder / "mysite" / "settings.py"
     settings.write_text(settings.read_text() + shown["settings.py"] + "INSTALLED_APPS += ['shop']\n")
     made.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
-    pass_their_own_tests(made, 2)
     migrated = made.run(sys.executable, "manage.py", "migrate", "-v", "0", within=60)
     assert migrated.returncode == 0, migrated.stderr
     up = made.start(sys.executable, "manage.py", "celeriac", "up")

@@ -165,7 +165,8 @@ class Reply(pydantic.BaseModel):
 @pytest.fixture
 def how_to(harness):
     """Return a function that defines a task of the how-to, with stand-ins for the names that it uses."""
-    page = (Path(__file__).parents[3] / "docs/how-to/resumable-tasks.md").read_text()
+    guides = Path(__file__).parents[3] / "docs/how-to"
+    page = (guides / "resumable-tasks.md").read_text() + (guides / "jobs.md").read_text()
 
     def define(name, **names):
         [block] = [
@@ -191,6 +192,19 @@ def test_the_import_of_the_how_to_can_be_resumed(harness, how_to):
     )
     assert harness.assert_resumable(task.s("acme"), reset=saved.clear, state=lambda: saved) == 3
     assert saved == [None, "b", "a"]
+
+
+def test_the_job_of_the_how_to_can_be_resumed(harness, how_to):
+    @harness.app.task(shared=False)
+    def resize(photo):
+        return photo * 10
+
+    @harness.app.task(shared=False)
+    def build_index(album_id, sizes):
+        return {album_id: sizes}
+
+    task = how_to("publish", photo_ids=lambda album_id: [1, 2], resize=resize, build_index=build_index)
+    assert harness.assert_resumable(task.s("trip"), events={"approved": [True]}) == {"trip": [10, 20]}
 
 
 def test_the_agent_of_the_how_to_can_be_resumed(harness, how_to):
