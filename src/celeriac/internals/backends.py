@@ -10,14 +10,12 @@ from celery.backends import base as stock
 from kombu import compression
 
 from celeriac.fast_paths import tracer
-from celeriac.fast_paths.json import encode_json
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.python import cached_property
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
-_STOCK_ENCODE = stock.Backend._encode
 
 
 def compress_result(payload: Any, method: str) -> bytes:
@@ -59,8 +57,6 @@ class Backend(stock.Backend):
     ) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
         meta = {**self.build_result_record(result, state, traceback, request), "task_id": task_id}
-        if type(self)._encode is _STOCK_ENCODE and (text := encode_json(meta, self.serializer)):
-            return text
         return self._encode(meta)[2]
 
     @cached_property

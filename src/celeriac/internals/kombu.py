@@ -9,8 +9,6 @@ from kombu.connection import Connection
 from kombu.pools import ProducerPool
 from kombu.resource import Resource
 
-from celeriac.fast_paths.json import CONTENT_TYPE, encode_json
-
 
 def queue_of_delivery(consumer: Any, message: Any) -> Any:
     """Return the queue from which a consumer received a message, or None if it no longer consumes that queue.
@@ -42,8 +40,6 @@ class Producer(messaging.Producer):
         headers: Any = None,
     ) -> tuple[Any, str, str]:
         """Return the encoded body, its content type and its encoding. Any compression is recorded in `headers`."""
-        if not (content_type or compression) and (text := encode_json(body, serializer)):
-            return text, CONTENT_TYPE, "utf-8"
         return super()._prepare(body, serializer, content_type, content_encoding, compression, headers)
 
     @override
