@@ -105,6 +105,7 @@ class SimulatedBeat:
             raise TestingError(
                 "TEST-560",
                 f"the schedules cannot be chosen by {schedules!r:.60}.",
+                at="the argument `schedules`",
                 fix='pass their names or globs, as in schedules=["nightly"], or [] for none',
             )
         choice = self._choice
@@ -119,6 +120,7 @@ class SimulatedBeat:
                 raise TestingError(
                     "TEST-561",
                     f'the app has no schedule "{pattern}".',
+                    at="the argument `schedules`",
                     known=sorted(choice.known),
                     fix="name one of the known schedules",
                 )
