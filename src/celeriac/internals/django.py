@@ -2,19 +2,23 @@
 
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 lazy from django.conf import settings
-lazy from django.db import connections
+lazy from django.db import Error, connections
 
+from celeriac.internals.python import cached_property
 from celeriac.lazy_names import loaded_names
 
 __dir__ = loaded_names(globals())
 
-#: libpq's status of a connection whose transaction is open and has not failed.
+#: libpq's statuses of a connection whose transaction is open.
 _IN_TRANSACTION = 2
+_IN_FAILED_TRANSACTION = 3
 
 
 def aliases_in_transaction() -> list[str]:
@@ -41,9 +45,14 @@ def _has_manual_changes(connection: Any) -> bool:
         return bool(driver.in_transaction)
     if connection.vendor != "postgresql" or driver.info.transaction_status != _IN_TRANSACTION:
         return False
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT txid_current_if_assigned()")
-        return cursor.fetchone()[0] is not None
+    return _select(connection, "txid_current_if_assigned()") is not None
+
+
+def _select(connection: Any, expression: str) -> object:
+    """Evaluate an expression through the driver, so that Django neither counts nor refuses the query."""
+    with connection.wrap_database_errors, connection.connection.cursor() as cursor:
+        cursor.execute(f"SELECT {expression}")
+        return cursor.fetchone()[0]
 
 
 def is_in_test_transaction() -> bool:
@@ -61,19 +70,58 @@ def call_after_commits(
     """
     uncommitted = set(aliases)
 
-    def record_commit(alias: str) -> None:
+    def record_commit(alias: str, transaction: _PostgresTransaction | None) -> None:
+        if transaction is not None and transaction.has_aborted:
+            return
         uncommitted.discard(alias)
         if not uncommitted:
             function()
 
     for alias in aliases:
         connection = connections[alias]
-        hook = partial(record_commit, alias)
+        transaction = None
+        if connection.vendor == "postgresql" and connection.in_atomic_block and connection.connection:
+            if connection.connection.info.transaction_status == _IN_FAILED_TRANSACTION:
+                return  # Only a rollback can follow, at least to a savepoint from before this call.
+            transaction = _PostgresTransaction.open_on(connection)
+        hook = partial(record_commit, alias, transaction)
         # `captureOnCommitCallbacks` finds the hooks of its block by their position.
         if is_first and not is_in_test_transaction():
             _put_first(connection, hook)
         else:
             connection.on_commit(hook)
+
+
+class _PostgresTransaction:
+    """Tells whether a COMMIT became a rollback, as it does after a caught SQL error. Django runs its hooks anyway."""
+
+    def __init__(self, connection: Any) -> None:
+        self._alias = connection.alias
+        # Django replaces this list when a transaction ends.
+        self._hooks = connection.run_on_commit
+        # A replica assigns no ids, and has no changes to lose.
+        self._id = _select(connection, "CASE WHEN NOT pg_is_in_recovery() THEN txid_current() END")
+
+    @classmethod
+    def open_on(cls, connection: Any) -> _PostgresTransaction:
+        """Return a connection's open transaction. All its calls share one, so that they need two queries in all."""
+        latest = _latest_transactions.get(connection)
+        if latest is None or latest._hooks is not connection.run_on_commit:
+            latest = _latest_transactions[connection] = cls(connection)
+        return latest
+
+    @cached_property
+    def has_aborted(self) -> bool:
+        """Whether the server has recorded a rollback. If it cannot be asked, its reply to the COMMIT counts."""
+        connection = connections[self._alias]
+        if self._id is not None:
+            with suppress(Error):
+                connection.ensure_connection()  # An earlier hook may have closed it.
+                return _select(connection, f"txid_status({self._id})") == "aborted"
+        return False
+
+
+_latest_transactions: WeakKeyDictionary[object, _PostgresTransaction] = WeakKeyDictionary()
 
 
 @dataclass

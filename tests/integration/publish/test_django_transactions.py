@@ -1,6 +1,7 @@
 """A call that is sent inside a Django transaction belongs to it, without `outbox()` and without a plan entry."""
 
 import sys
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -189,6 +190,26 @@ for end in (transaction.rollback, transaction.commit):
     end()
 answer.append(result.get(timeout=100))
 """
+AFTER_A_CAUGHT_ERROR = """
+from contextlib import nullcontext, suppress
+from django.db import DataError, connections, transaction
+from celeriac.publish.outbox import django_transactions
+from shop.tasks import pay
+
+answer = []
+django_transactions._send_committed = lambda app, alias, sent: answer.extend(it.id for it in sent if it.is_task)
+
+def fail(block):
+    with suppress(DataError), block, connections["second"].cursor() as cursor:
+        cursor.execute("SELECT 1 / 0")
+
+for outcome, block in (("aborted", nullcontext()), ("recovered", transaction.atomic("second"))):
+    with transaction.atomic("second"):
+        pay.apply_async(["ann"], task_id=f"before, {outcome}")
+        pay.apply_async_on_commit(["ann"], task_id=f"on commit, {outcome}")
+        fail(block)
+        pay.apply_async(["ann"], task_id=f"after, {outcome}")
+"""
 OWN_APP = """
 from celery import Celery
 
@@ -250,6 +271,16 @@ def test_a_call_in_memory_follows_savepoints_and_outlasts_a_failing_hook(project
     answer = open_site(project, is_migrated=False).ask(AROUND_HOOKS)
 
     assert answer == ["first", "second", "refused", "hook", "raised", "SEND-900"]
+
+
+def test_a_call_is_dropped_if_a_caught_error_turns_the_commit_into_a_rollback(project, postgres_server):
+    url = urlsplit(postgres_server.new_database())
+    second = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
+    settings = f"DATABASES['second'] = {{'ENGINE': 'django.db.backends.postgresql', **{second}}}\n"
+    site = DjangoSite(project(plan=PLAN), settings)
+    site.migrate()
+
+    assert site.ask(AFTER_A_CAUGHT_ERROR) == ["before, recovered", "on commit, recovered", "after, recovered"]
 
 
 def test_a_call_belongs_to_a_manual_transaction_that_has_written(project):
