@@ -26,6 +26,7 @@ from celeriac.pending import PendingCount, PendingCounts, PendingTask
 from celeriac.plan import Plan, Pool, Queue, Replicas
 from celeriac.plan.tables.observing import Alerts
 from celeriac.records.activity import Activity, ActivityRow
+from celeriac.runtime import System
 from celeriac.schedule.scheduler import CELERIAC_SCHEDULER
 from celeriac.transports.admin import ConsumerState, QueueState
 
@@ -158,7 +159,7 @@ class QuietSystem:
         The detector is slow, so each of its results is kept for `detect_every_s`. A false finding then lasts long
         enough to be announced. Checks are left out while nothing waits, runs or has been found.
         """
-        tracker, calm = IncidentTracker(self.plan, None), 0
+        tracker, calm = IncidentTracker(System(self.plan)), 0
         for self.now in range(0, WEEK, 30):
             self._advance()
             is_busy = len(self._ends) - bisect_right(self._ends, self.now - 2400) > 50

@@ -21,6 +21,7 @@ from celeriac.flow import get_flow_control
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
 from celeriac.pending import TaskFilter
 from celeriac.pending.search_limits import limit_searches
+from celeriac.runtime import System
 from support.messages import take_all
 from support.waiting import eventually
 
@@ -69,7 +70,7 @@ class Scene:
         tasks["paused"].delay()
         wait_for("paid", key=7, then=tasks["plain"].s(), timeout="1h")
         tasks["plain"].apply_async(after=[self.imports[0]])
-        self.blocked = BlockedTaskStore(self.plan, lambda: self.app)
+        self.blocked = BlockedTaskStore(System(self.plan, lambda: self.app))
 
 
 def reasons(blocked: BlockedTaskStore) -> dict[str | None, int | None]:
@@ -118,7 +119,7 @@ def test_age_excludes_a_countdown(tmp_path: Path, coordination_url: str) -> None
     with (
         shop.app,
         closing(shop.flow.store),
-        closing(BlockedTaskStore(shop.plan, lambda: shop.app)) as blocked,
+        closing(BlockedTaskStore(System.loaded(shop.plan, shop.app))) as blocked,
     ):
         due_at = time.time() + 1
         shop.a.apply_async(countdown=1)
@@ -163,7 +164,7 @@ def test_export_moves_every_task_and_pause_to_another_store(scene: Scene, tmp_pa
     moved = sum(sum(batch.values()) for batch in scene.blocked.export(target))
     assert moved == sum(BLOCKED.values())
     assert reasons(scene.blocked) == {}
-    with closing(BlockedTaskStore(target.celeriac.plan, lambda: target)) as blocked:
+    with closing(BlockedTaskStore(System.loaded(target.celeriac.plan, target))) as blocked:
         assert reasons(blocked) == BLOCKED
         # The first call moves with the broker's queues, and keeps its turn.
         assert blocked.find(scene.imports[1]).holders == (scene.imports[0],)

@@ -10,6 +10,7 @@ from celeriac.backends.sql import SqlBackend
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.deadletters import chord_retention
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.runtime import System
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])
@@ -28,7 +29,7 @@ def shop(request, tmp_path):
 
 @pytest.fixture
 def letters(shop):
-    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+    with closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as letters:
         yield letters
 
 

@@ -26,6 +26,7 @@ from celeriac.message import wire
 from celeriac.pending import TaskFilter
 from celeriac.pending.search_limits import PAGE_BYTES, SearchStopped, limit_searches
 from celeriac.plan import Letters, Pool, Queue
+from celeriac.runtime import System
 from servers.redis_server import running_redis
 from support.backlogs import add_backlog
 from support.waiting import eventually
@@ -67,7 +68,7 @@ def test_long_queue_is_estimated_and_short_one_beside_it_is_exact(app: Any) -> N
     add_backlog(app, 6000, countdown=3600, headers={wire.BLOCKED: "rate"})
     add_backlog(app, 7000, countdown=7200)
 
-    long, short, *_ = queues(app.celeriac.plan, letters={})
+    long, short, *_ = queues(System(app.celeriac.plan), letters={})
 
     assert long.is_estimated
     assert (long.ready, long.blocked, long.delayed) == pytest.approx((14_000, 6000, 7000), rel=0.05)
@@ -139,8 +140,8 @@ def test_countdown_is_not_waiting_time(app: Any) -> None:
         # The fetch makes the other two ready.
         eventually(lambda: connection.default_channel.basic_get("default")).ack()
 
-    report = queues(plan, letters={})[0]
-    due, later = read_backlog(plan, lambda: app, "default").tasks
+    report = queues(System(plan), letters={})[0]
+    due, later = read_backlog(System.loaded(plan, app), "default").tasks
 
     assert report.oldest_age_s <= time.time() - eta.timestamp()
     assert due.waiting_since >= eta.timestamp()
@@ -185,7 +186,7 @@ def test_console_does_not_repeat_a_long_search_on_each_refresh(app: Any) -> None
 @on_redis
 def test_twenty_queues_are_counted_in_a_few_requests(app: Any, own_redis: str) -> None:
     add_backlog(app, 10)
-    with closing(QueueReader(app.celeriac.plan, None)) as reader, Redis.from_url(own_redis) as client:
+    with closing(QueueReader(System(app.celeriac.plan))) as reader, Redis.from_url(own_redis) as client:
         reader.read()
         with client.monitor() as monitor:
             assert reader.read().queues[0].ready == 10
@@ -206,7 +207,7 @@ def test_full_redis_shows_its_queues_and_what_fills_it(app: Any, own_redis: str)
         client.mset({f"celery-task-meta-{number}": "x" * 2000 for number in range(5000)})
         client.config_set("maxmemory", "8mb")
 
-    report = queues(plan, letters={})[0]
+    report = queues(System(plan), letters={})[0]
     results, delayed, *_ = read_full_server(plan).contents
 
     assert (report.ready, report.delayed, report.unseen) == (37, 3000, ())

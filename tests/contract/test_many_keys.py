@@ -19,6 +19,7 @@ from celeriac.coordination.redis.permits import RedisPermitStore
 from celeriac.doctor.readings.snapshot import SystemSnapshot
 from celeriac.doctor.rules.waiting import check_limit_backlog
 from celeriac.flow import get_flow_control
+from celeriac.runtime import System
 from support.backlogs import add_overdue_keys
 
 pytestmark = pytest.mark.full(on=["cluster"])
@@ -90,7 +91,7 @@ def test_totals_include_the_keys_that_are_not_listed(task: Any, capsys: pytest.C
 
     held = read_held_keys(plan)
     [group] = read_limit_groups(plan)
-    [finding] = check_limit_backlog.judge(SystemSnapshot(plan, lambda: task.app))
+    [finding] = check_limit_backlog.judge(SystemSnapshot(System.loaded(plan, task.app)))
     _print_held_keys(held)
     _print_limits([group])
 
@@ -127,7 +128,7 @@ def test_counts_are_lower_bounds_beyond_the_keys_that_are_read(task: Any, monkey
     add_overdue_keys(task, accounts(0, 10))
 
     [group] = read_limit_groups(plan)
-    [finding] = check_limit_backlog.judge(SystemSnapshot(plan, lambda: task.app))
+    [finding] = check_limit_backlog.judge(SystemSnapshot(System.loaded(plan, task.app)))
 
     assert group.total.is_partial
     assert "behind at least " in finding.message

@@ -11,6 +11,7 @@ from celeriac.doctor.notifying.notifier import Notifier
 from celeriac.plan import Plan, Pool, Queue
 from celeriac.plan.tables.observing import Alerts
 from celeriac.records.incidents import read_incidents
+from celeriac.runtime import System
 from faults.network_proxy import NetworkLink
 from servers.http_receiver import running_http_receiver
 
@@ -24,8 +25,10 @@ def test_silent_address_delays_no_other_and_is_retried(fault, tmp_path, monkeypa
     with running_http_receiver() as hook, NetworkLink(f"http://127.0.0.1:{hook.port}") as link:
         alerts = Alerts(notify=(f"{link.url}/far", f"http://127.0.0.1:{hook.port}/near"))
         plan = Plan(**SHOP, folder=tmp_path, alerts=alerts)
-        with closing(create_app(plan)) as app, closing(Notifier(plan, lambda: app)) as notifier:
-            notifier._examine = lambda: run_rules(plan, lambda: app, (), select_rules(["queue-unread"]), 60)
+        with closing(create_app(plan)) as app, closing(Notifier(System.loaded(plan, app))) as notifier:
+            notifier._examine = lambda: run_rules(
+                System.loaded(plan, app), (), select_rules(["queue-unread"]), 60
+            )
             app.send_task("mail", queue="default")
             link.cut(**fault)
             eventually(lambda: notifier.check() or hook.bodies("/near"))
@@ -44,7 +47,7 @@ def test_outage_of_every_store_is_announced_once_and_recorded_afterwards(
     with running_http_receiver() as hook, NetworkLink(postgres_url) as link:
         alerts = Alerts(notify=(f"http://127.0.0.1:{hook.port}/",))
         plan = Plan(**SHOP, folder=tmp_path, broker=link.url, alerts=alerts)
-        with closing(create_app(plan)) as app, closing(Notifier(plan, lambda: app)) as notifier:
+        with closing(create_app(plan)) as app, closing(Notifier(System.loaded(plan, app))) as notifier:
             notifier.check()
             link.cut()
             eventually(lambda: notifier.check() or hook.posts, within=200)

@@ -14,7 +14,7 @@ import pytest
 import celeriac
 from celeriac.doctor import run_rules
 from celeriac.records.activity import COARSE, Activity, ActivityStore
-from celeriac.runtime import find_runtime
+from celeriac.runtime import System, find_runtime
 from servers.http_receiver import running_http_receiver
 from servers.redis_server import running_redis
 from support.soak import scaled
@@ -86,7 +86,7 @@ def test_healthy_load_with_two_deploys_raises_no_alarm(project, tmp_path_factory
                 time.sleep(CHECK_EVERY_S)
                 for message in receiver.bodies("/hook")[len(sent) :]:
                     sent.append(say(f"NOTIFIED {message.decode()}"))
-                report = run_rules(plan, lambda: app)
+                report = run_rules(System.loaded(plan, app))
                 if skipped := (*report.unjudged, *report.disabled):
                     say(f"not checked: {', '.join(each.rule for each in skipped)}: {skipped[0].why}")
                 complete.append(not skipped)

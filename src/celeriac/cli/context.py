@@ -28,7 +28,7 @@ lazy from celeriac.plan.app_urls import AppUrls, apply_app_urls, lacks_address
 lazy from celeriac.plan.effective import register_celery_settings_source
 lazy from celeriac.plan.env_file import warn_if_unloaded_dotenv_sets_other_broker
 lazy from celeriac.plan.report import closest_match
-lazy from celeriac.runtime import Runtime
+lazy from celeriac.runtime import Runtime, System
 lazy from celeriac.system.isolation import current_isolation
 lazy from celeriac_probe import dotenv
 
@@ -98,6 +98,11 @@ class Project:
         # The app's own output must not become part of a command's JSON.
         with redirect_stdout(sys.stderr):
             return self._resolve_broker(self._read_app_urls, hold=False)
+
+    @property
+    def system(self) -> System:
+        """The plan, and the app without its task modules."""
+        return System(self.plan, self.app)
 
     def lock_broker_choice(self, *, imports_app: bool = True) -> Plan:
         """Select the broker, make the project's other processes use it until this one exits, and return the plan.

@@ -6,6 +6,7 @@ lazy import threading
 import click
 
 from celeriac.cli.context import Project, pass_project
+from celeriac.runtime import System
 lazy from celeriac.app.pending_stores.monitor import PendingTaskCounter
 lazy from celeriac.control.broker import count_dead_letters, read_paused_queues
 lazy from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
@@ -55,19 +56,19 @@ def metrics_command(project: Project, address: str | None, counts_only: bool) ->
     if not counts_only:
         sources = LiveMetricSources(
             plan,
-            broker=BrokerQueueStateReader(plan, project.app),
-            pending=PendingTaskCounter(plan, project.app).count,
+            broker=BrokerQueueStateReader(System(plan, project.app)),
+            pending=PendingTaskCounter(System(plan, project.app)).count,
             letters=lambda: count_dead_letters(plan),
             schedules=(lambda: read_schedule_states(project))
             if plan.schedules or plan.beat.replicas
             else None,
-            chords=lambda: count_chords_with_dead_parts(plan, project.app),
+            chords=lambda: count_chords_with_dead_parts(System(plan, project.app)),
             incidents=(lambda: read_open_incidents(plan)) if plan.alerts.needs_notifier else None,
             spool=spool,
             outbox=make_outbox_reader(project, plan),
             paused=lambda: read_paused_queues(plan) or (),
         )
-        scaling = PoolSizeCalculator(plan, RunnableAndRunningTaskCounter(plan, project.app))
+        scaling = PoolSizeCalculator(plan, RunnableAndRunningTaskCounter(System(plan, project.app)))
     collector = MetricsCollector(
         CounterFileDirectory(counter_files_folder(plan)).read_totals, sources.read_all_sources
     )
@@ -94,7 +95,7 @@ def make_outbox_reader(project: Project, plan: Plan) -> OutboxSource | None:
     """Return the reader for the outbox, or None if the plan has no outbox."""
     if plan.outbox_url is None:
         return None
-    return lambda: read_outbox_report(plan, project.app)
+    return lambda: read_outbox_report(System(plan, project.app))
 
 
 def read_schedule_states(project: Project) -> dict[str, ScheduleReading]:

@@ -42,7 +42,7 @@ def notifier_command(project: Project, is_test: bool) -> int:
         return _send_test_messages(project)
     share_one_malloc_arena()
     set_up_logs(project.declared_plan, (os.environ.get("CELERY_LOGLEVEL") or "").upper() or None)
-    plan, load, problems = prepare_examination(project)
+    system, problems = prepare_examination(project)
     has_import_error = any(not isinstance(problem, PlanError) for problem in problems)
     stopping, outdated, has_checked = threading.Event(), threading.Event(), False
 
@@ -55,7 +55,7 @@ def notifier_command(project: Project, is_test: bool) -> int:
             has_checked = True
             notifier.check()
 
-    with closing(Notifier(plan, load, problems)) as notifier, stop_on_signals(stopping.set):
+    with closing(Notifier(system, problems)) as notifier, stop_on_signals(stopping.set):
         loop = BackgroundLoop("notifier", check, INTERVAL_S)
         loop.start()
         notify_ready()

@@ -353,7 +353,7 @@ def print_obstacle(project: Project, task_id: str) -> None:
 
 def wait_for_dead_letter_id(project: Project, task_id: str) -> str | None:
     """Return the id of the dead letter of a task that has just failed, or None if none appears in time."""
-    letters = DeadLetterService(project.plan, project.app)
+    letters = DeadLetterService(project.system)
     deadline = time.monotonic() + _DEAD_LETTER_TIMEOUT_S
     try:
         while True:

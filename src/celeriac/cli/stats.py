@@ -2,13 +2,14 @@
 
 import sys
 from contextlib import closing, redirect_stdout
-from functools import cache, partial
+from functools import partial
 
 import click
 
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
+from celeriac.runtime import System
 from celeriac.units import format_count, format_latency
 lazy from celeriac.doctor.advice import read_pool_advice
 lazy from celeriac.observe.sizing import MIB
@@ -39,11 +40,13 @@ def stats_command(
     plan = project.declared_plan
     with closing(StatsStore(plan.state, plan.folder)) as stats:
         tasks = compute_task_statistics(stats.totals_by_task(PERIODS[period], task=task, queue=queue))
-        load_app = cache(partial(project.app, with_tasks=True))
+        load_app = partial(project.app, with_tasks=True)
         # The app's own output must not become part of the JSON. Several threads ask for the app, and redirections
         # of their own would overlap and never restore the stream.
         with redirect_stdout(sys.stderr):
-            pools = read_pool_advice(project.plan_with_reachable_broker(), load_app, stats, PERIODS[period])
+            pools = read_pool_advice(
+                System(project.plan_with_reachable_broker(), load_app), stats, PERIODS[period]
+            )
     if as_json:
         print_json({"period": period, "tasks": tasks, "pools": pools})
         return

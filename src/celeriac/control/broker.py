@@ -7,7 +7,6 @@ from contextlib import closing, contextmanager
 
 import msgspec
 from msgspec.structs import replace
-lazy from celery import Celery
 
 from celeriac import records
 from celeriac.app.pending_stores import PendingTasks
@@ -27,6 +26,7 @@ from celeriac.message.user_data import Public
 from celeriac.pending import BlockedReason, PendingCounts, UnavailableStore
 from celeriac.plan import Plan, Queue
 from celeriac.plan.brokers import capabilities_of
+from celeriac.runtime import System
 from celeriac.system.alive import process_may_be_alive
 from celeriac.transports.admin import (
     DELAYED,
@@ -44,7 +44,6 @@ lazy from celeriac.flow.interventions.overrides import Pause
 
 __all__ = [
     "NO_VIEW",
-    "LoadApp",
     "QueueOverview",
     "QueueReport",
     "all_consumers",
@@ -64,7 +63,6 @@ __all__ = [
     "require_celeriac_workers",
 ]
 
-type LoadApp = Callable[[], "Celery"]
 #: The error code for a broker that cannot list its messages or consumers.
 NO_VIEW = "BROKER-012"
 
@@ -151,25 +149,23 @@ def open_searchable_admin(plan: Plan) -> Iterator[BrokerAdmin]:
         yield admin
 
 
-def read_queue_overview(
-    plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
-) -> QueueOverview:
+def read_queue_overview(system: System, letters: Mapping[str, int] | None = None) -> QueueOverview:
     """Count the tasks of all stores. Unlike `queues`, this also returns a result if the broker is unavailable.
 
     Args:
-        plan: The plan.
-        load: Returns the app.
+        system: The plan and its app.
         letters: The number of waiting dead letters by queue, or None to leave it unknown.
     """
-    with closing(QueueReader(plan, load)) as reader:
+    with closing(QueueReader(system)) as reader:
         return reader.read(letters)
 
 
 class QueueReader:
     """Reads the queues repeatedly on the same connections. Thread-safe."""
 
-    def __init__(self, plan: Plan, load: LoadApp | None) -> None:
-        self._plan, self._load = plan, load
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._plan = system.plan
         self._lock = threading.Lock()
         self._idle: PendingTasks | None = None
         self._is_closed = False
@@ -188,16 +184,20 @@ class QueueReader:
 
     def read(self, letters: Mapping[str, int] | None = None) -> QueueOverview:
         """Return the same as `read_queue_overview`."""
-        plan, load = self._plan, self._load
-        if load is not None and relies_on_workers_for_queue_names(plan):
-            plan = _add_queues_named_by_workers(plan, load)
+        system = self._system
+        if system.has_app and relies_on_workers_for_queue_names(system.plan):
+            system = system.with_plan(_add_queues_named_by_workers(system))
+        plan = system.plan
         # A concurrent caller opens its own connections instead of waiting for a store that hangs.
         with self._lock:
             pending, self._idle = self._idle, None
-        pending = pending or PendingTasks(plan, load or (lambda: create_app_without_tasks(plan)))
+        if pending is None:
+            pending = PendingTasks(
+                system if system.has_app else System(plan, lambda: create_app_without_tasks(plan))
+            )
         is_kept = False
         try:
-            overview = _read_overview(plan, pending, load, letters, self.read_pauses)
+            overview = _read_overview(system, pending, letters, self.read_pauses)
             is_reusable = not (
                 overview.broker_error or overview.census.gaps or relies_on_workers_for_queue_names(plan)
             )
@@ -220,20 +220,18 @@ class QueueReader:
 
 
 def _read_overview(
-    plan: Plan,
+    system: System,
     pending: PendingTasks,
-    load: LoadApp | None,
     letters: Mapping[str, int] | None,
     read_pauses: Callable[[], Mapping[str, Pause]],
 ) -> QueueOverview:
+    plan = system.plan
     pending_counts = pending.count()
     try:
         for gap in pending_counts.gaps:
             if gap.store == pending.broker.name:
                 raise gap.error
-        states = {
-            state.name: state for state in queue_states_with_consumer_counts(plan, pending.broker, load)
-        }
+        states = {state.name: state for state in queue_states_with_consumer_counts(system, pending.broker)}
     except BrokerError as error:
         return QueueOverview(pending_counts, [], error)
     pauses = read_pauses()
@@ -255,22 +253,24 @@ def relies_on_workers_for_queue_names(plan: Plan) -> bool:
     return plan.observing and capabilities_of(plan.broker).has_management_api and not management_url_of(plan)
 
 
-def _add_queues_named_by_workers(plan: Plan, load: LoadApp) -> Plan:
+def _add_queues_named_by_workers(system: System) -> Plan:
+    plan = system.plan
     try:
-        names = query_consumed_queues(plan, load())
+        names = query_consumed_queues(plan, system.app)
     except BrokerError:
         return plan  # The caller reports an outage when it counts the queues.
     return replace(plan, queues={name: Queue() for name in names})
 
 
 def read_overview_of_available_queues(
-    plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
+    system: System, letters: Mapping[str, int] | None = None
 ) -> QueueOverview:
     """Like `read_queue_overview`, but still report the plan's available queues if some others are unavailable.
 
     Each unavailable queue is omitted from the reports, and is listed in `pending_counts.gaps`.
     """
-    complete = read_queue_overview(plan, load, letters)
+    plan = system.plan
+    complete = read_queue_overview(system, letters)
     if not isinstance(complete.broker_error, QueueUnavailable):
         return complete
     gaps = [gap for gap in complete.census.gaps if gap.store != BrokerPendingStore.name]
@@ -304,60 +304,55 @@ def read_overview_of_available_queues(
     return QueueOverview(pending_counts, reports) if reports else complete
 
 
-def queues(
-    plan: Plan, load: LoadApp | None = None, letters: Mapping[str, int] | None = None
-) -> list[QueueReport]:
+def queues(system: System, letters: Mapping[str, int] | None = None) -> list[QueueReport]:
     """Return the plan's queues in their order, then the dead-letter queue, then all other queues by name.
 
     Args:
-        plan: The plan.
-        load: Returns the app. Without it, stock Celery workers on Redis are not counted as consumers.
+        system: The plan and its app.
         letters: The number of waiting dead letters by queue. By default they are counted in the records.
 
     Raises:
         BrokerError: If the broker is unreachable.
         RecordsError: If the dead letters cannot be counted.
     """
-    result = read_queue_overview(plan, load, {})
+    result = read_queue_overview(system, {})
     if result.broker_error is not None:
         raise result.broker_error
-    counts = count_dead_letters(plan) if letters is None else letters
+    counts = count_dead_letters(system.plan) if letters is None else letters
     return [replace(report, letters=counts.get(report.name, 0)) for report in result.queues]
 
 
-def queue_reports_without_dead_letter_counts(plan: Plan, load: LoadApp | None = None) -> list[QueueReport]:
+def queue_reports_without_dead_letter_counts(system: System) -> list[QueueReport]:
     """Return the same as `queues`, without reading the records. `letters` is None."""
-    return [replace(report, letters=None) for report in queues(plan, load, {})]
+    return [replace(report, letters=None) for report in queues(system, {})]
 
 
-def is_recorder_missing(plan: Plan, load: LoadApp) -> bool:
+def is_recorder_missing(system: System) -> bool:
     """Return whether the broker shows that no recorder is running. It is False if the broker cannot tell."""
     try:
-        reports = queue_reports_without_dead_letter_counts(plan, load)
+        reports = queue_reports_without_dead_letter_counts(system)
     except CeleriacError, OSError:  # An outage is reported elsewhere.
         return False
-    return any(queue.name == plan.letters.queue and queue.consumers == 0 for queue in reports)
+    return any(queue.name == system.plan.letters.queue and queue.consumers == 0 for queue in reports)
 
 
 def queue_states_with_consumer_counts(
-    plan: Plan, broker: BrokerPendingStore, load: LoadApp | None, age_if_empty: float | None = None
+    system: System, broker: BrokerPendingStore, age_if_empty: float | None = None
 ) -> list[QueueState]:
     """Return the state of each queue from the last `broker.count()`, adding empty queues and live consumer counts."""
+    plan = system.plan
     states = dict(broker.queue_states)
     if not broker.admin.is_searchable:
         return list(states.values())
     for name in (*plan.queues, plan.letters.queue):
         states.setdefault(name, QueueState(name=name, ready=0, delayed=0, unacked=0))
     try:
-        consumer_counts, is_complete = (
-            _count_workers_by_queue(_read_consumers(plan, broker.admin, load)),
-            True,
-        )
+        consumers = _read_consumers(system, broker.admin)
+        is_complete = True
     except UnreadableReplies:
-        consumer_counts, is_complete = (
-            _count_workers_by_queue(_read_consumers(plan, broker.admin, None)),
-            False,
-        )
+        consumers = _read_consumers(System(plan), broker.admin)
+        is_complete = False
+    consumer_counts = _count_workers_by_queue(consumers)
     return [
         replace(
             state,
@@ -370,35 +365,34 @@ def queue_states_with_consumer_counts(
     ]
 
 
-def list_live_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
+def list_live_consumers(system: System) -> list[ConsumerState]:
     """Return the live consumers of the plan's broker, sorted by name. See `all_consumers`."""
-    return [consumer for consumer in all_consumers(plan, load) if is_consumer_alive(consumer)]
+    return [consumer for consumer in all_consumers(system) if is_consumer_alive(consumer)]
 
 
-def all_consumers(plan: Plan, load: LoadApp | None = None) -> list[ConsumerState]:
+def all_consumers(system: System) -> list[ConsumerState]:
     """Return all consumers, including dead ones that the broker still lists, sorted by name.
 
     Args:
-        plan: The plan.
-        load: Returns the app, which is needed to ask workers that hold no lease.
+        system: The plan and its app.
 
     Raises:
-        BrokerError: If the broker is unreachable, or if it does not list consumers and `load` is None.
+        BrokerError: If the broker is unreachable, or if it does not list consumers and the system has no app.
     """
-    if load is not None and not capabilities_of(plan.broker).has_view:
-        found = query_worker_states(plan, load())
+    plan = system.plan
+    if system.has_app and not capabilities_of(plan.broker).has_view:
+        found = query_worker_states(plan, system.app)
     else:
         with open_searchable_admin(plan) as admin:
-            found = _read_consumers(plan, admin, load)
+            found = _read_consumers(system, admin)
     return sorted(found, key=lambda consumer: (consumer.name, consumer.pid))
 
 
-def require_celeriac_workers(plan: Plan, load: LoadApp, action: str, queue: str | None = None) -> None:
+def require_celeriac_workers(system: System, action: str, queue: str | None = None) -> None:
     """Refuse an action that only Celeriac's workers obey, if a stock Celery worker would ignore it.
 
     Args:
-        plan: The plan.
-        load: Returns the app.
+        system: The plan and its app.
         action: The name of the action, such as "pause".
         queue: The queue that the action applies to, or None if it can apply to any of the plan's queues.
 
@@ -406,9 +400,9 @@ def require_celeriac_workers(plan: Plan, load: LoadApp, action: str, queue: str 
         BrokerError: If the plan only observes an application, or if a stock worker consumes the queue.
     """
     who = "stock Celery workers"
-    if not plan.observing:
+    if not system.plan.observing:
         try:
-            names = _find_workers_without_celeriac(plan, load, {queue} if queue else set(plan.queues))
+            names = _find_workers_without_celeriac(system, {queue} if queue else set(system.plan.queues))
         except BrokerUnavailable, AppError:
             return  # The action must remain possible during an outage.
         if not names:
@@ -459,30 +453,30 @@ def unknown_queue_error(queue: str, known: list[str]) -> BrokerError:
     return BrokerError("BROKER-015", message, known=known, fix="use one of these names", is_not_found=True)
 
 
-def _read_consumers(plan: Plan, admin: BrokerAdmin, load: LoadApp | None) -> list[ConsumerState]:
+def _read_consumers(system: System, admin: BrokerAdmin) -> list[ConsumerState]:
     named = map(name_consumer_after_its_worker, admin.consumers())
     # A process that only waits for events or for replies to remote control, such as this one, also holds a lease.
     leased = [consumer for consumer in named if consumer.queues or consumer.unacked or "@" in consumer.name]
-    if load is None or not (names := admin.workers_without_lease()):
+    if not system.has_app or not (names := admin.workers_without_lease()):
         return leased
     try:
-        app = load()
+        app = system.app
     except AppError:
-        app = create_app_without_tasks(plan)
-    return [*leased, *query_worker_states(plan, app, names)]
+        app = create_app_without_tasks(system.plan)
+    return [*leased, *query_worker_states(system.plan, app, names)]
 
 
-def _find_workers_without_celeriac(plan: Plan, load: LoadApp, names: set[str]) -> list[str]:
-    broker = capabilities_of(plan.broker)
+def _find_workers_without_celeriac(system: System, names: set[str]) -> list[str]:
+    broker = capabilities_of(system.plan.broker)
     if not broker.admits_stock_workers:
         return []
     workers = [
         consumer.name
-        for consumer in list_live_consumers(plan, load)
+        for consumer in list_live_consumers(system)
         # Only a worker that was found by remote control, and not by its lease, has no count of held messages.
         if consumer.unacked is None and (not names or names & set(consumer.queues))
     ]
-    return find_workers_without_celeriac(plan, load(), workers) if workers else []
+    return find_workers_without_celeriac(system.plan, system.app, workers) if workers else []
 
 
 def _count_workers_by_queue(found: Iterable[ConsumerState]) -> Counter[str]:

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-lazy from celery import Celery
-
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
 from celeriac.control.fleet.worker_queries import pool_of_worker
@@ -26,9 +24,10 @@ from celeriac.observe.sizing import (
 )
 from celeriac.observe.vitals import Vitals
 from celeriac.pending import TaskFilter
-from celeriac.plan import Plan, Policy, policy_for
+from celeriac.plan import Policy, policy_for
 from celeriac.records.stats import AttemptTiming, StatsPeriod, StatsRow, StatsStore
 from celeriac.records.tally import AttemptTotals
+from celeriac.runtime import System
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.units import format_count
 
@@ -37,28 +36,30 @@ _MAX_TIMINGS, _MAX_SCANNED, _MAX_WAITING = 20_000, 5000, 20_000
 _MIN_WINDOW_S, _WAITS_PER_WINDOW = 60.0, 3
 
 
-def read_pool_advice(
-    plan: Plan, load: Callable[[], Celery], stats: StatsStore, period: StatsPeriod
-) -> list[PoolAdvice]:
+def read_pool_advice(system: System, stats: StatsStore, period: StatsPeriod) -> list[PoolAdvice]:
     """Recommend settings for each pool whose queues had tasks in a period. The broker may be unavailable.
 
     Raises:
         RecordsError: If the records are unavailable.
     """
     rows = stats.stats_by_queue(period)
-    active = [name for name, pool in plan.pools.items() if any(row.queue in pool.queues for row in rows)]
+    active = [
+        name for name, pool in system.plan.pools.items() if any(row.queue in pool.queues for row in rows)
+    ]
     if not active:
         return []
     tasks: dict[str, Any] = {}
     # An app is imported in the calling thread, because its modules may install signal handlers.
     with suppress(Exception):
-        tasks = dict(load().tasks)
-    snapshot = SystemSnapshot(plan, load)
+        tasks = dict(system.app.tasks)
+    snapshot = SystemSnapshot(system)
     snapshot.start_readings(("queues", "holders", "workers", "stuck", "changes"))
     timings = stats.newest_attempt_timings(period, _MAX_TIMINGS)
     return [
         recommend_pool_settings(
-            name, plan.pools[name], _PoolObserver(snapshot, name, tasks, period, rows, timings).observe()
+            name,
+            system.plan.pools[name],
+            _PoolObserver(snapshot, name, tasks, period, rows, timings).observe(),
         )
         for name in active
     ]
@@ -186,7 +187,7 @@ class _PoolObserver:
         for queue in queues:
             if not queue.ready or queue.max_wait_s is None:
                 continue
-            with PendingTasks(self._plan, self._snapshot.load) as pending:
+            with PendingTasks(self._snapshot.system) as pending:
                 tasks = pending.scan(TaskFilter(), queue.name, limit=_MAX_SCANNED, states=["ready"]).tasks
             last = oldest = now - (queue.oldest_age_s or 0.0)
             share = self._shares[queue.name]

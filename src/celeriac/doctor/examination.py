@@ -1,11 +1,10 @@
 """Evaluation of the rules against one snapshot. A failed reading or rule does not affect the others."""
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
-from celery import Celery
 
 from celeriac.control.broker import QueueReport
 from celeriac.control.fleet.worker_queries import pool_of_worker
@@ -20,6 +19,7 @@ from celeriac.errors import CeleriacError, CommandError
 from celeriac.message.user_data import Public
 from celeriac.plan import Plan
 from celeriac.plan.report import closest_match
+from celeriac.runtime import System
 
 #: These find an unreachable store. They are quick, so the console repeats them far more often than the others.
 OUTAGE_RULES = ("broker-away", "results-away", "coordination-away", "records-away", "store-away")
@@ -77,8 +77,7 @@ class DoctorReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run_rules(
-    plan: Plan,
-    load: Callable[[], Celery],
+    system: System,
     problems: Sequence[CeleriacError] = (),
     rules: Iterable[DoctorRule] = RULES,
     within_s: float = READING_TIMEOUT_S,
@@ -86,14 +85,14 @@ def run_rules(
     """Evaluate rules against a plan's system. This changes nothing and raises nothing.
 
     Args:
-        plan: The plan.
-        load: Returns the app with its tasks imported.
+        system: The plan and its app.
         problems: The errors from checking the plan and importing the app.
         rules: The rules to evaluate.
         within_s: The deadline for all readings, which are taken concurrently.
     """
+    plan = system.plan
     began = time.monotonic()
-    snapshot = SystemSnapshot(plan, load, problems, within_s)
+    snapshot = SystemSnapshot(system, problems, within_s)
     applicable_rules = tuple(rule for rule in rules if not (plan.observing and rule.needs_plan))
     snapshot.start_readings(reading for rule in applicable_rules for reading in rule.reads)
     snapshot.mutes.start_in_background()
@@ -140,9 +139,9 @@ def count_ready_calls(queues: Iterable[QueueReport]) -> dict[str, int]:
     return {queue.name: max(queue.ready, queue.runnable) for queue in queues}
 
 
-def find_outages(plan: Plan, load: Callable[[], Celery]) -> DoctorReport:
+def find_outages(system: System) -> DoctorReport:
     """Evaluate only `OUTAGE_RULES`."""
-    return run_rules(plan, load, rules=select_rules(OUTAGE_RULES))
+    return run_rules(system, rules=select_rules(OUTAGE_RULES))
 
 
 def _with_defaults(plan: Plan, finding: Finding, rule: DoctorRule) -> Finding:

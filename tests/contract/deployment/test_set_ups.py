@@ -27,6 +27,7 @@ from celeriac.errors import StartRefused
 from celeriac.plan import Queue
 from celeriac.plan.default_files import note_broker_of_workers
 from celeriac.plan.model import DEFAULT_BROKER
+from celeriac.runtime import System
 from servers.redis_server import running_redis
 from support.deployments import run_chores, stop
 
@@ -505,7 +506,7 @@ def staging_inherits_state(world, host_name="127.0.0.1"):
     with refused("APP-861"):
         app.send_task("mail")
     with refused("APP-861"):
-        pause(app.celeriac.plan, lambda: app, ["queue:default"], None)
+        pause(System.loaded(app.celeriac.plan, app), ["queue:default"], None)
     with refused("APP-861"):
         world.start("worker", **staging)
     move_between_brokers(production.celeriac.plan, world.redis(1), world.redis(2))

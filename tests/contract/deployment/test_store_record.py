@@ -27,6 +27,7 @@ from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import OtherStore, StartRefused
 from celeriac.plan import Queue
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.runtime import System
 from support.deployments import PATIENCE, run_chores
 
 slow = pytest.mark.slow
@@ -256,7 +257,7 @@ def test_copied_dead_letters_stay_in_the_broker(process, tmp_path, eventually):
 
 
 def pause_queue(app):
-    pause(app.celeriac.plan, lambda: app, ["queue:default"], None)
+    pause(System.loaded(app.celeriac.plan, app), ["queue:default"], None)
 
 
 def test_action_is_refused_if_it_would_not_reach_the_workers(process, redis_server):
@@ -363,5 +364,7 @@ def test_new_coordination_store_is_accepted_after_its_move(process, redis_server
     with pytest.raises(OtherStore, match="celeriac move --coordination"):
         process("worker", **keys)
     app = process(**keys)
-    assert move_coordination(app.celeriac.plan, redis_server.database(1), lambda: app).others == ("1 pause",)
+    assert move_coordination(System.loaded(app.celeriac.plan, app), redis_server.database(1)).others == (
+        "1 pause",
+    )
     process("worker", **keys)

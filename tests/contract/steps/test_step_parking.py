@@ -24,6 +24,7 @@ from celeriac.flow.waits.dependencies import dependency_wait_deadline
 from celeriac.flow.waits.parking import is_alternative
 from celeriac.flow.waits.waking import Waker
 from celeriac.message import TaskMessage, wire
+from celeriac.runtime import System
 from celeriac.steps.journals import administration
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.steps.runs.suspending import Waits
@@ -256,7 +257,7 @@ def test_the_timeout_names_every_event(shop):
 def test_a_task_with_several_events_is_listed_once_and_cancelled_whole(shop, order):
     result = order.delay()
     shop.drain()
-    with closing(BlockedTasks(shop.plan, lambda: shop.app)) as blocked:
+    with closing(BlockedTasks(System.loaded(shop.plan, shop.app))) as blocked:
         assert [message.id for message in blocked.messages()] == [result.id]
     sentence = explain(shop.plan, shop.app, result.id).sentence
     assert 'for the event "paid" for key 7' in sentence

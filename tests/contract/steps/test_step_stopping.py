@@ -12,6 +12,7 @@ from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.listing.approvals import find_event_waits
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.runtime import System
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.tasks import deferring
 
@@ -150,7 +151,7 @@ def test_a_cancelled_task_compensates_from_the_inside_out(shop, interrupting, wa
     result = order.delay()
     shop.drain()
     if wait:
-        awaited = [task.blocked_by for task in find_event_waits(shop.plan, lambda: shop.app)]
+        awaited = [task.blocked_by for task in find_event_waits(System.loaded(shop.plan, shop.app))]
         assert awaited == (["approval"] if shop.progress(result).cause == "receive" else [])
         cancel()
         shop.drain()

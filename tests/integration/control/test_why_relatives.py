@@ -8,6 +8,7 @@ from celeriac.control.broker import queues
 from celeriac.control.deadletters.service import DeadLetterService, letter_filter
 from celeriac.control.explaining.why import explain
 from celeriac.plan import Plan, Queue
+from celeriac.runtime import System
 from support.waiting import eventually
 
 PLAN = """\
@@ -72,7 +73,7 @@ def test_why_explains_ids_of_chains_chords_groups_and_dead_letters(shop):
     def add(**options):
         return task("add", 1, 2, **options)
 
-    letters = DeadLetterService(plan, lambda: app)
+    letters = DeadLetterService(System.loaded(plan, app))
 
     def died_so_far():
         letters.record_queued_letters()
@@ -127,5 +128,5 @@ def test_age_of_a_task_from_stock_celery_is_unknown(redis_server, tmp_path, monk
     with create_app(plan) as app:
         answer = explain(plan, app, sent.id)
         assert answer.facts["sent"] == "unknown, because the sender did not record the time"
-        [queue, _] = queues(plan, lambda: app)
+        [queue, _] = queues(System.loaded(plan, app))
         assert (queue.ready, queue.oldest_age_s) == (1, None)

@@ -9,13 +9,14 @@ import pytest
 from celeriac import Plan, Pool, Queue, create_app
 from celeriac.doctor import run_rules, select_rules
 from celeriac.doctor.rules import postgres as rules
+from celeriac.runtime import System
 from servers.pgbouncer_server import running_pgbouncer
 from servers.postgres_server import running_postgres
 
 
 def findings(url: str, rule: str, **fields):
     plan = Plan(broker=url, **fields)
-    report = run_rules(plan, lambda: create_app(plan), rules=select_rules([rule]), within_s=60)
+    report = run_rules(System(plan, lambda: create_app(plan)), rules=select_rules([rule]), within_s=60)
     assert report.unjudged == ()
     return report.findings
 

@@ -12,6 +12,7 @@ import celeriac
 from applications.payload_shop import PLAN, TASKS
 from celeriac.control.deadletters.service import DeadLetterService, letter_filter
 from celeriac.payloads import payload_store_of
+from celeriac.runtime import System
 from servers.s3_bucket import new_bucket
 
 BROKERS = ["sqlite", "redis", "postgres", "rabbitmq", "sqs"]
@@ -61,7 +62,7 @@ def pass_through_chain_failure_and_replay(shop, app, size, eventually):
     worker.wait_for_log("ready")
     result = (app.signature("extend", [text]) | app.signature("checksum")).delay()
     assert zlib.crc32(result.parent.get(timeout=200).encode()) == (expected)
-    with closing(DeadLetterService(app.celeriac.plan, lambda: app)) as letters:
+    with closing(DeadLetterService(System.loaded(app.celeriac.plan, app))) as letters:
         [letter] = eventually(
             lambda: (letters.record_queued_letters(), letters.page(letter_filter()))[1], every=0.5
         )

@@ -10,6 +10,7 @@ from applications.crash_shop import broker_url
 from celeriac import create_app, read_plan
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.records import LetterFilter
+from celeriac.runtime import System
 from faults.kills import keys
 from servers.sqs_server import REGION
 from support.waiting import eventually
@@ -95,7 +96,7 @@ def test_ended_call_stays_ended_and_its_id_can_be_used_again(request, project, b
     with (
         create_app(plan) as app,
         Celery(broker=url, set_as_current=False) as stock,
-        closing(DeadLetterService(plan, lambda: app)) as letters,
+        closing(DeadLetterService(System.loaded(plan, app))) as letters,
     ):
         senders = {"own": app}
         if broker in ("redis", "rabbitmq"):

@@ -13,6 +13,7 @@ from celeriac.errors import BreakerOpen, NotNow
 from celeriac.flow import SharedBreaker
 from celeriac.flow.ordered.ordering import DelayedTurns
 from celeriac.flow.throttling.charges import LimitPauses
+from celeriac.runtime import System
 
 
 @pytest.fixture
@@ -44,7 +45,7 @@ def test_events_rates_and_breakers_move(deploy, redis_server, postgres_url, tmp_
     tell("paid", key=7, app=old.app)
     old.work()
 
-    assert move_coordination(new.plan, urls[source], lambda: new.app).unseen == ()
+    assert move_coordination(System.loaded(new.plan, new.app), urls[source]).unseen == ()
 
     for key in (7, 8):
         wait_for("paid", key=key, then=new.b.si(key))
@@ -59,7 +60,7 @@ def test_events_rates_and_breakers_move(deploy, redis_server, postgres_url, tmp_
         breaker.admit_call()
 
     breaker.reset()
-    move_coordination(new.plan, urls[source], lambda: new.app)
+    move_coordination(System.loaded(new.plan, new.app), urls[source])
     assert breaker.read_state().state == "closed"
 
 
@@ -73,7 +74,7 @@ def test_only_waiting_tasks_keep_their_claims(deploy, redis_server, tmp_path):
     revoked = old.a.delay("revoked")
     old.flow.unique.record_revoked([revoked.id])
 
-    move_coordination(new.plan, old.plan.coordination, lambda: new.app)
+    move_coordination(System.loaded(new.plan, new.app), old.plan.coordination)
 
     assert new.a.delay("queued").id == queued.id
     assert new.a.apply_async(["later"], countdown=3600).id == later.id
@@ -82,7 +83,7 @@ def test_only_waiting_tasks_keep_their_claims(deploy, redis_server, tmp_path):
     assert new.work().count("queued") == 1
 
     queued.forget()
-    move_coordination(new.plan, old.plan.coordination, lambda: new.app)
+    move_coordination(System.loaded(new.plan, new.app), old.plan.coordination)
     assert new.a.delay("queued").id != queued.id
 
 

@@ -16,6 +16,7 @@ from celeriac.deadletters import CallEdit
 from celeriac.errors import CeleriacError
 from celeriac.plan import Policy, Records
 from celeriac.records import LetterFilter
+from celeriac.runtime import System
 from support.waiting import eventually
 
 JSON = {"accept": "application/json"}
@@ -31,7 +32,7 @@ def shop(tmp_path, monkeypatch):
     operator = Actor("ole", "console", ROLES["operator"])
     with (
         TestClient(standalone_console(shop.plan, shop.app, lambda _: operator)) as shop.console,
-        closing(DeadLetterService(shop.plan, lambda: shop.app)) as shop.letters,
+        closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as shop.letters,
     ):
         yield shop
 
@@ -50,7 +51,7 @@ def test_each_card_lists_and_fixes_only_its_own_calls(shop):
         (button,) = (it for it in card["buttons"] if it["label"] == label)
         assert shop.console.post(button["path"], json=button["fields"]).is_success
 
-    pause(shop.plan, lambda: shop.app, ["key:zoe.private", "key:other"])
+    pause(System.loaded(shop.plan, shop.app), ["key:zoe.private", "key:other"])
     shop.a.delay(1, "ann", True)
     behind = {shop.a.delay(number, "ann").id for number in (2, 3)}
     paused = {shop.b.delay(4, "zoe.private").id}

@@ -13,6 +13,7 @@ from celeriac.pending.states import LIFECYCLE
 from celeriac.plan import Records
 from celeriac.records import Description, LetterFilter, Run, RunEvent, RunFilter
 from celeriac.records.conditions import letter_filter_to_sql, run_filter_to_sql
+from celeriac.runtime import System
 
 #: For each filter, a value that none of the tasks has. Flags and keys of other tasks are tested below.
 ABSENT = {
@@ -46,7 +47,7 @@ def test_each_filter_excludes_waiting_dead_and_finished_tasks(tmp_path):
     left = dict.fromkeys(ABSENT, ()) | {"errors": ("dead",), "samekey": ("keyed",)}
     values = ABSENT | {"errors": True, "samekey": "keyed"}
 
-    with open_search(plan, lambda: app) as search:
+    with open_search(System.loaded(plan, app)) as search:
 
         def selected(**fields):
             listed = [it.id for it in search.search_page(TaskQuery(**fields), 50).tasks]

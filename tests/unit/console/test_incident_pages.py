@@ -19,6 +19,7 @@ from celeriac.plan import Plan, Records
 from celeriac.records import Description, EventDetail, Run, RunError, RunEvent, RunFilter
 from celeriac.records.activity import COARSE, Activity, ActivityStore
 from celeriac.records.runs import RunStore
+from celeriac.runtime import System
 from support.waiting import eventually
 
 TASK = "shop.import_row"
@@ -86,7 +87,7 @@ def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
         *(attempt(f"run-{ago}", now - ago, run_s=0.01 if ago <= 60 else 1) for ago in range(1, 201)),
     )
     eventually(lambda: "1 change needs a review." in get(client, "/")["sentence"])
-    print_findings(run_rules(client.plan, None, rules=select_rules(["task-changed"]), within_s=60))
+    print_findings(run_rules(System(client.plan), rules=select_rules(["task-changed"]), within_s=60))
     assert capsys.readouterr().out.splitlines()[-1].startswith("1 change to review (")
 
 
@@ -115,7 +116,7 @@ def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
     assert eventually(lambda: changes(client, "muted"))[0]["mute"]["reason"] == "vendor"
     assert "Unmute" in client.get("/").text
     assert re.search(r"found \d+ problems?, (of )?which (1 )?is muted", client.get("/doctor").text)
-    assert run_rules(client.plan, None, rules=select_rules(["task-changed"]), within_s=60).is_healthy
+    assert run_rules(System(client.plan), rules=select_rules(["task-changed"]), within_s=60).is_healthy
 
     assert client.post(f"{path}/unmute", json={}).is_success
     eventually(lambda: changes(client))
@@ -135,7 +136,7 @@ def test_finding_hides_only_what_the_role_may_not_see(role, visible):
         quoted_error="OSError: no route",
         quoted_key="acme",
     )
-    privacy = PrivacyRules(Plan(records=Records()), None, Actor("bo", may=ROLES[role]))
+    privacy = PrivacyRules(System(Plan(records=Records())), Actor("bo", may=ROLES[role]))
     shown = repr(privacy.visible(finding))
     assert [text for text in ("total", "no route", "acme") if text in shown] == ["total", *visible]
 
@@ -185,7 +186,10 @@ def test_overview_lists_the_incidents_of_doctor_and_each_can_be_muted(console):
     record(client.plan, attempt("lost", time.time() - 5, "failed"))
 
     def problems():
-        page, report = get(client, "/"), run_rules(client.plan, lambda: app_of(client.plan), within_s=60)
+        page, report = (
+            get(client, "/"),
+            run_rules(System(client.plan, lambda: app_of(client.plan)), within_s=60),
+        )
         assert [(it["incident"], it["is_advice"]) for it in page["problems"]] == [
             (it.id, it.level == "advice") for it in report.incidents
         ]

@@ -17,6 +17,7 @@ from celeriac.flow.identity import short_sha256_digest
 from celeriac.history.conversion import run_from_event
 from celeriac.message import wire
 from celeriac.plan import Policy, Records
+from celeriac.runtime import System
 from support.waiting import eventually
 
 ANN = "ann@example.org"
@@ -157,7 +158,7 @@ def test_a_flood_links_to_the_calls_of_its_key(plan, as_role):
     app = app_of(plan)
     sent = {app.tasks["shop.import_row"].delay({}, ANN).id for _ in range(110)}
     queue = next(it for it in Operator(app).queues() if it.name == "default")
-    query = msgspec.to_builtins(find_flood(plan, lambda: app, queue).calls)
+    query = msgspec.to_builtins(find_flood(System.loaded(plan, app), queue).calls)
     assert query["samekey"] in sent
     assert get(as_role("viewer"), "/tasks", **query).json()["count"] == 111
 

@@ -13,6 +13,7 @@ from celeriac.control.acting import ROLES, Actor
 from celeriac.doctor import run_rules
 from celeriac.plan import Policy, Records, Schedule
 from celeriac.records import Description, Run, RunEvent
+from celeriac.runtime import System
 from celeriac.transports.admin import ConsumerState
 from support.waiting import eventually
 
@@ -29,7 +30,9 @@ def test_the_overview_has_the_doctors_findings_and_names_pauses(console):
         # Either examination can time out on a slow machine, or find a problem that has only just begun.
         overview = client.get("/", headers=JSON).json()
         assert not overview["troubles"]
-        expected = [it.code for it in run_rules(client.plan, lambda: app).findings if it.level == "trouble"]
+        expected = [
+            it.code for it in run_rules(System.loaded(client.plan, app)).findings if it.level == "trouble"
+        ]
         assert [finding["code"] for finding in overview["findings"]] == expected != []
         return overview
 

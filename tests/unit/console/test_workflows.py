@@ -15,6 +15,7 @@ from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.message.description import TaskDescription
 from celeriac.plan import Records, Security
 from celeriac.records import Description, EventDetail, PlannedStep, Run, RunEvent
+from celeriac.runtime import System
 from celeriac.security.encryption import new_key
 from support.waiting import eventually
 
@@ -108,7 +109,7 @@ def test_cancel_finds_a_chain_in_a_group_or_says_that_it_cannot(console, form):
 
 def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
     client = console(records=Records())
-    monkeypatch.setattr(type(BrokerPendingStore(client.plan, dict).admin), "is_searchable", False)
+    monkeypatch.setattr(type(BrokerPendingStore(System(client.plan, dict)).admin), "is_searchable", False)
     record(client.plan, run("done", "shop.import_row", group_id="rows"))
     (error,) = client.get("/workflows", headers=JSON).json()["unseen"]
     assert "queued members of a group may still run" in error

@@ -16,6 +16,7 @@ from celeriac.message.description import TaskDescription, describe
 from celeriac.message.user_data import Public
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Plan, Policy, Records
+from celeriac.runtime import System
 from celeriac.steps import Progress, StepProgress
 
 SECRET = "zoe@example.org"
@@ -23,7 +24,7 @@ HEADERS = {wire.SCHEDULE: "nightly"}
 
 
 def rules_for(role, **fields):
-    return PrivacyRules(Plan(**fields), lambda: None, Actor("", may=ROLES[role]))
+    return PrivacyRules(System.loaded(Plan(**fields), None), Actor("", may=ROLES[role]))
 
 
 def received(facts, arguments="redacted"):

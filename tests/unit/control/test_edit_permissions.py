@@ -19,6 +19,7 @@ from celeriac.errors import NotAllowed
 from celeriac.message.description import TaskDescription
 from celeriac.plan import Console, Records, Schedule
 from celeriac.records import LetterFilter
+from celeriac.runtime import System
 
 OPERATOR = Actor("ole", "console", ROLES["operator"])
 
@@ -33,7 +34,7 @@ def letters(shop):
     shop.a.delay({"price": 12, "to": {"ann@example.org": 1}}, fails=True)
     shop.b.delay(1, fails=True)
     shop.work()
-    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as service:
+    with closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as service:
         service.record_queued_letters()
         yield service
 
@@ -69,7 +70,7 @@ def test_audit_log_has_the_decision_of_an_approval_without_its_data(shop):
 
 @pytest.mark.parametrize(("role", "sees_numbers"), [("viewer", False), ("admin", True)])
 def test_numbers_need_the_permission_to_reveal(shop, role, sees_numbers):
-    rules = PrivacyRules(shop.plan, lambda: shop.app, Actor("", may=ROLES[role]))
+    rules = PrivacyRules(System.loaded(shop.plan, shop.app), Actor("", may=ROLES[role]))
     described = TaskDescription(args="(300,)", kwargs="{'price': 19.99}")
     for shown in (rules.format_recorded_call("a", described), repr(rules.visible(described, "a"))):
         assert ("300" in shown, "19.99" in shown) == (sees_numbers, sees_numbers)

@@ -10,6 +10,7 @@ from celeriac.errors import FlowError, NotAllowed
 from celeriac.plan import Breaker, Plan, Policy
 from celeriac.plan.rules import console as plan_rules
 from celeriac.records import AuditLog
+from celeriac.runtime import System
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def lines(plan):
 
 def test_action_writes_an_audit_entry(plan):
     with acting_as(Actor("ann", "console")):
-        breakers.reset_breaker(plan, "partner")
+        breakers.reset_breaker(System(plan), "partner")
     assert lines(plan) == [("ann", "console", "reset", "breaker partner", "done", False)]
 
 
@@ -33,19 +34,19 @@ def test_denied_action_is_audited(plan):
         acting_as(Actor("vic", "api", ROLES["viewer"])),
         pytest.raises(NotAllowed, match="vic may not close"),
     ):
-        breakers.reset_breaker(plan, "partner")
+        breakers.reset_breaker(System(plan), "partner")
     assert lines(plan)[0][:3] == ("vic", "api", "reset")
     assert lines(plan)[0][-1]
 
 
 def test_resetting_an_unknown_breaker_is_an_error(plan):
     with pytest.raises(FlowError, match=r'FLOW-016 there is no breaker "partnr"'):
-        breakers.reset_breaker(plan, "partnr")
+        breakers.reset_breaker(System(plan), "partnr")
 
 
 def test_nested_actions_write_one_audit_entry(plan):
     with audited_action(plan, "replay", "all") as entry:
-        breakers.reset_breaker(plan, "partner")
+        breakers.reset_breaker(System(plan), "partner")
         entry.outcome = "2 letters"
     assert [line[2:] for line in lines(plan)] == [("replay", "all", "2 letters", False)]
 

@@ -19,6 +19,7 @@ from celeriac.history.conversion import run_from_event
 from celeriac.plan import Records
 from celeriac.records import RunRecord, merge_runs
 from celeriac.records.run import compute_run_outcome
+from celeriac.runtime import System
 from support.messages import take_all
 
 
@@ -54,7 +55,7 @@ def record_run(app, args, kwargs=None, *, worker_allows="full", recorder_allows=
 
 def rerun(app, task_id, record):
     plan = app.celeriac.plan
-    with closing(DeadLetterService(plan, lambda: app)) as letters:
+    with closing(DeadLetterService(System.loaded(plan, app))) as letters:
         rerun_task(plan, app, letters, task_id, record)
 
 

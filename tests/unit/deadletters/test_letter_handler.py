@@ -9,6 +9,7 @@ from celeriac import Policy, Queue
 from celeriac.control.deadletters.service import DeadLetterService
 from celeriac.errors import BrokerError
 from celeriac.plan import Letters
+from celeriac.runtime import System
 from faults.failing import failing
 from support.messages import take_all
 
@@ -19,7 +20,7 @@ def shop(make_shop):
     shop = make_shop(None, Policy(queue="tickets"), queues=queues, letters=Letters(handler="b"))
     shop.failed = [shop.a.delay(order, fails=True).id for order in range(3)]
     shop.work()
-    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as shop.letters:
+    with closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as shop.letters:
         yield shop
 
 

@@ -10,6 +10,7 @@ from celeriac.control.deadletters.replayer import DeadLetterReplayer, find_later
 from celeriac.control.policies.pausing import pause, resume
 from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore
+from celeriac.runtime import System
 
 
 @pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
@@ -87,10 +88,10 @@ def test_restored_letter_can_be_blocked_like_its_earlier_replay(shop):
     _, letter = send_payment(shop, failures=2, ignore_result=True)
     for runs, replay in enumerate([lambda: replay_newest(shop), lambda: replay_from_backup(shop, letter)], 2):
         replay()
-        pause(shop.plan, lambda: shop.app, ["task:pay"])
+        pause(System.loaded(shop.plan, shop.app), ["task:pay"])
         shop.flow.overrides.refresh()
         shop.work(shop.blocked)
-        resume(shop.plan, lambda: shop.app, ["task:pay"])
+        resume(System.loaded(shop.plan, shop.app), ["task:pay"])
         shop.flow.overrides.refresh()
         assert len(shop.work(lambda: not shop.blocked())) == runs
 

@@ -13,9 +13,10 @@ from celeriac.app import create_app
 from celeriac.doctor import DoctorReport, run_rules, select_rules
 from celeriac.errors import CeleriacError
 from celeriac.plan import Plan
+from celeriac.runtime import System
 
 
-class System:
+class ExaminedSystem:
     """A plan and its app, with helpers for running the doctor's rules."""
 
     def __init__(self, plan: Plan) -> None:
@@ -41,7 +42,7 @@ class System:
         self._open.enter_context(Consumer(channel, [Queue(queue, declared.exchange, declared.routing_key)]))
 
     def examine(self, *rules: str) -> DoctorReport:
-        return run_rules(self.plan, lambda: self.app, self.problems, select_rules(rules), within_s=60)
+        return run_rules(System(self.plan, lambda: self.app), self.problems, select_rules(rules), within_s=60)
 
     def found(self, rule: str) -> list[Any]:
         """Run one rule and return its findings. The rule must not be skipped."""
@@ -56,12 +57,12 @@ class System:
 
 
 @pytest.fixture
-def system(tmp_path: Path) -> Iterator[Callable[..., System]]:
-    """`system(queues=…, pools=…)` creates a `System` from the arguments of a `Plan`."""
-    made: list[System] = []
+def system(tmp_path: Path) -> Iterator[Callable[..., ExaminedSystem]]:
+    """`system(queues=…, pools=…)` creates an `ExaminedSystem` from the arguments of a `Plan`."""
+    made: list[ExaminedSystem] = []
 
-    def make(**fields: Any) -> System:
-        made.append(System(Plan(**({"name": "shop", "folder": tmp_path} | fields))))
+    def make(**fields: Any) -> ExaminedSystem:
+        made.append(ExaminedSystem(Plan(**({"name": "shop", "folder": tmp_path} | fields))))
         return made[-1]
 
     yield make

@@ -14,6 +14,7 @@ from celeriac.plan.reading import read_plan
 from celeriac.records import Description, Run, RunEvent
 from celeriac.records.runs import RunStore
 from celeriac.records.stats import PERIODS, StatsStore
+from celeriac.runtime import System
 
 
 def shop_with(system, slots, **fields):
@@ -45,7 +46,7 @@ def record(shop, sent_and_started, run_s):
 
 def advised_slots(shop):
     with closing(StatsStore(shop.plan.state, shop.plan.folder)) as stats:
-        (advice,) = read_pool_advice(shop.plan, lambda: shop.app, stats, PERIODS["day"])
+        (advice,) = read_pool_advice(System.loaded(shop.plan, shop.app), stats, PERIODS["day"])
     return advice.concurrency * advice.replicas
 
 

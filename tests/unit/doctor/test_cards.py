@@ -29,6 +29,7 @@ from celeriac.observe.vitals import LongRun
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan, Pool, Queue
 from celeriac.records.activity import Activity
+from celeriac.runtime import System
 
 PLAN = Plan(name="shop", pools={"web": Pool(queues=("default",), concurrency=4)})
 TASK, OTHER = "shop.bill", "shop.mail"
@@ -246,13 +247,13 @@ def test_terminal_counts_a_backlog_in_its_queue(system, capsys):
     for _ in range(3):
         shop.send(TASK, "default")
     rule = replace(DETECTOR, reads=(), judge=lambda _: iter([change("wait")]))
-    print_findings(run_rules(shop.plan, lambda: shop.app, rules=[rule], within_s=60))
+    print_findings(run_rules(System.loaded(shop.plan, shop.app), rules=[rule], within_s=60))
     assert "3 ready calls" in capsys.readouterr().out
 
 
 def test_terminal_and_notification_have_the_order_of_the_card(capsys):
     rule = replace(DETECTOR, reads=(), judge=lambda _: iter([change("slower")]))
-    report = run_rules(PLAN, Mock(), rules=[rule])
+    report = run_rules(System(PLAN, Mock()), rules=[rule])
     card = card_of(report.incidents[0])
     print_findings(report)
     message = describe_incident(PLAN, _describe_incident(report.incidents[0], 99), "opened")

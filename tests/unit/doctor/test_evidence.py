@@ -31,6 +31,7 @@ from celeriac.plan import Pool, Queue, Records
 from celeriac.plan.tables.observing import Alerts
 from celeriac.records import AuditEntry, AuditLog, Description, EventDetail, Run, RunError, RunEvent
 from celeriac.records.activity import Activity, ActivityRow
+from celeriac.runtime import System
 from celeriac.system.death_log import DeathLog, LoggedDeath
 
 pytestmark = pytest.mark.usefixtures("stopped_wall_clock")
@@ -395,7 +396,7 @@ def test_viewer_sees_no_error_message_in_the_evidence(system, monkeypatch):
     record(shop.plan, run("last", time.time() - 50, error="KeyError('hush')"))
     report, viewer = shop.examine("task-changed"), Actor("viewer", may=ROLES["viewer"])
     assert ["hush" in text for text in evidence(report.incidents[0]).values()] == [True, True]
-    assert "hush" not in repr(PrivacyRules(shop.plan, None, viewer).visible(report))
+    assert "hush" not in repr(PrivacyRules(System(shop.plan), viewer).visible(report))
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -494,7 +495,9 @@ def test_dead_letters_quote_their_own_error_and_nothing_recent(system, monkeypat
     report = shop.examine("letters-waiting")
     (shown,) = next(each for each in report.incidents if each.cause.queues == ("default",)).evidence
     assert shown.text.startswith("2 dead letters of bill raised KeyError: hush at ")
-    assert "hush" not in repr(PrivacyRules(shop.plan, None, Actor("v", may=ROLES["viewer"])).visible(report))
+    assert "hush" not in repr(
+        PrivacyRules(System(shop.plan), Actor("v", may=ROLES["viewer"])).visible(report)
+    )
 
 
 def test_permanent_failures_quote_their_own_error_among_routine_retries(system):

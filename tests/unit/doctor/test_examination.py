@@ -18,6 +18,7 @@ from celeriac.doctor.readings.snapshot import LazyBackgroundReading, ReadingUnav
 from celeriac.doctor.rules import RULES
 from celeriac.errors import CommandError
 from celeriac.plan import Plan
+from celeriac.runtime import System
 
 
 def test_hanging_reading_times_out(time_budget):
@@ -54,7 +55,7 @@ def test_readings_are_freed_without_garbage_collection(tmp_path):
     rule = DoctorRule(code="DOC-999", name="reader", level="trouble", reads=(), judge=judge)
     gc.disable()
     try:
-        run_rules(Plan(name="shop", folder=tmp_path), lambda: None, rules=(rule,))
+        run_rules(System.loaded(Plan(name="shop", folder=tmp_path), None), rules=(rule,))
         assert readings[0]() is None
     finally:
         gc.enable()
@@ -67,7 +68,7 @@ def test_failing_rule_does_not_affect_the_others(tmp_path, capsys):
 
     rule = DoctorRule(code="DOC-999", name="broken", level="trouble", reads=(), judge=broken)
     plan = Plan(name="shop", folder=tmp_path)
-    examined = run_rules(plan, lambda: None, rules=(rule, *select_rules(["broker-away"])))
+    examined = run_rules(System.loaded(plan, None), rules=(rule, *select_rules(["broker-away"])))
     assert [(it.rule, it.why) for it in examined.unjudged] == [("broken", "ZeroDivisionError: by zero")]
     assert examined.judged == 1
     assert examined.is_healthy
@@ -99,7 +100,7 @@ def test_doctor_reference_is_current():
 def test_rabbitmq_rules_are_not_counted_as_checked_without_the_management_api(tmp_path) -> None:
     plan = Plan(name="shop", folder=tmp_path, broker="amqp://127.0.0.1:1//")
     rules = select_rules(["rabbitmq-alarm", "queue-expires", "policy-discards"])
-    examined = run_rules(plan, pytest.fail, rules=rules, within_s=60)
+    examined = run_rules(System(plan, pytest.fail), rules=rules, within_s=60)
     assert (examined.judged, ["broker_api" in rule.why for rule in examined.unjudged]) == (0, [True] * 3)
 
 
@@ -109,8 +110,9 @@ def test_broker_client_is_imported_before_the_readings_start():
     program = """
 import sys
 from celeriac.doctor.readings.snapshot import SystemSnapshot
+from celeriac.runtime import System
 from celeriac.plan import Plan
-SystemSnapshot(Plan(broker="redis://127.0.0.1:1/0"), None).start_readings([])
+SystemSnapshot(System(Plan(broker="redis://127.0.0.1:1/0"))).start_readings([])
 assert {"kombu.transport.virtual.exchange", "celeriac.transports.redis.channel"} <= sys.modules.keys()
 assert "celeriac.transports.redis.admin" in sys.modules
 """

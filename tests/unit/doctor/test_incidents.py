@@ -17,6 +17,7 @@ from celeriac.doctor.readings.stuck_tasks import StuckTask, UsualRunTime
 from celeriac.doctor.rules import RULES
 from celeriac.observe.vitals import LongRun
 from celeriac.plan import Plan, Pool
+from celeriac.runtime import System
 from celeriac.system.progress_marks import ProgressReport, last_report
 
 PLAN = Plan(pools={"web": Pool(queues=("a", "b"), concurrency=4), "bulk": Pool(queues=("c",))})
@@ -230,7 +231,7 @@ def test_queues_without_a_worker_are_joined_by_their_pool():
 
 def report_of(*findings):
     rule = replace(select_rules(["queue-late"])[0], reads=(), judge=lambda _: iter(findings))
-    return run_rules(PLAN, Mock(), rules=[rule])
+    return run_rules(System(PLAN, Mock()), rules=[rule])
 
 
 @pytest.mark.parametrize(
@@ -277,7 +278,7 @@ def test_every_rule_and_signal_has_an_impact():
 
 def test_slow_import_is_not_the_cause_of_an_unread_queue(tmp_path):
     problem = ImportTimedOut("APP-015", "importing the app timed out")
-    (slow,) = run_rules(Plan(folder=tmp_path), None, [problem], select_rules(["app-import"])).findings
+    (slow,) = run_rules(System(Plan(folder=tmp_path)), [problem], select_rules(["app-import"])).findings
     assert "No worker" not in slow.impact
     assert len(join_findings(PLAN, [slow, finding("queue-unread", "queue c")], {})) == 2
 

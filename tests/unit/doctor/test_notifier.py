@@ -29,7 +29,7 @@ from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
 from celeriac.records.incidents import read_incidents, read_open_incidents
 from celeriac.redaction import redacted
-from celeriac.runtime import find_runtime
+from celeriac.runtime import System, find_runtime
 from servers.http_receiver import running_http_receiver
 from servers.mail_receiver import running_mail_receiver
 from servers.redis_server import free_port
@@ -54,7 +54,7 @@ class Checks:
 
     def __init__(self, **fields):
         self.plan, self.now = Plan(name="shop", **SHOP, **fields), 100_000.0
-        self.tracker = IncidentTracker(self.plan, None)
+        self.tracker = IncidentTracker(System(self.plan))
 
     def run(self, count, *findings, dying=(), skipped=(), mutes=None):
         """Return the kind of each record, and whether it is open."""
@@ -321,7 +321,7 @@ def shop(system, hook):
 
 
 def start_notifier(shop, rule="queue-unread"):
-    notifier = Notifier(shop.plan, lambda: shop.app)
+    notifier = Notifier(System.loaded(shop.plan, shop.app))
     notifier._examine = lambda: shop.examine(rule)
     return closing(notifier)
 
@@ -454,7 +454,7 @@ def test_open_incident_is_exported(project):
     plan = (shop.folder / "celeriac.toml").read_text()
     with closing(create_app(shop.write("celeriac.toml", f"{plan}[alerts]\nnotify = []"))) as app:
         app.send_task("shop.add", queue="default")
-        with closing(Notifier(find_runtime(app).plan, lambda: app)) as notifier:
+        with closing(Notifier(System.loaded(find_runtime(app).plan, app))) as notifier:
             eventually(lambda: notifier.check() or read_incidents(find_runtime(app).plan))
     shop.start_celeriac("metrics", "--address", f"127.0.0.1:{port}").wait_for_log("serving")
     series = re.compile(r'^celeriac_incident_open{.*kind="queue-unread".*} 1.0$', re.M)

@@ -20,6 +20,7 @@ from celeriac.flow.waits.waiting import TELL_TASK
 from celeriac.observe.heartbeat import HeartbeatFile, heartbeats_folder
 from celeriac.observe.vitals import LongRun, MemoryGrowth
 from celeriac.plan import Pool, Queue, Resources
+from celeriac.runtime import System
 from celeriac_probe import heartbeats
 from support.waiting import eventually
 
@@ -221,6 +222,6 @@ def test_slow_examination_does_not_backdate_a_worker(system, beating, tmp_path):
     source = tmp_path / "celeriac.toml"
     source.write_text("")
     os.utime(source, (time.time() - 60, time.time() - 60))
-    snapshot = SystemSnapshot(system(**ONE, source=source).plan, None, within_s=60)
+    snapshot = SystemSnapshot(System(system(**ONE, source=source).plan), within_s=60)
     snapshot.now -= 120
     assert list(check_plan_changed_since_start.judge(snapshot)) == []

@@ -11,6 +11,7 @@ from celeriac.payloads import Note, payload_store_of
 from celeriac.payloads.objects import Directory
 from celeriac.plan import Outbox, Payloads, Sending, Spool
 from celeriac.plan.stores import STORES, StoreName, stores_of
+from celeriac.runtime import System
 from faults.failing import failing
 from support.waiting import eventually
 
@@ -32,7 +33,7 @@ def test_outage_of_each_store_is_found(system, name):
     shop = system(**DAMAGED[name])
     [store] = (store for store in stores_of(shop.plan) if store.name == name)
     (shop.plan.folder / "damaged").write_text("damaged" * 1000)
-    assert store in find_unavailable_stores(shop.plan, lambda: shop.app, [store], 60)
+    assert store in find_unavailable_stores(System.loaded(shop.plan, shop.app), [store], 60)
     rules = (
         "broker-away",
         "results-away",

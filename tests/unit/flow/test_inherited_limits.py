@@ -9,6 +9,7 @@ from celeriac.control.policies import pausing
 from celeriac.control.policies.limit_usage import read_limit_groups
 from celeriac.control.policies.limits import override_limit
 from celeriac.flow.interventions.overrides import LimitOverride, PauseAndOverrideStore
+from celeriac.runtime import System
 
 MINUTE = timedelta(minutes=1)
 
@@ -41,7 +42,7 @@ def test_an_entry_that_repeats_a_limit_has_its_own_count(make_shop):
 
 def test_the_override_of_an_entry_reaches_a_task_that_inherits_its_limit(make_shop):
     shop = make_shop(b=Policy(rate="100/s"), tasks={"[ab]": Policy(key="key", concurrency=1)})
-    override_limit(shop.plan, lambda: shop.app, "[ab]", 3, None)
+    override_limit(System.loaded(shop.plan, shop.app), "[ab]", 3, None)
     assert capacity_of(shop, "b") == 3
 
 
@@ -63,7 +64,7 @@ def test_a_pause_of_a_former_name_holds_the_task_until_its_new_name_is_resumed(r
     PauseAndOverrideStore(renamed.plan.name, renamed.flow.store).pause("task:old")
     result = renamed.new.delay()
     assert renamed.work(lambda: renamed.blocked() == [result.id]) == []
-    assert pausing.resume(renamed.plan, lambda: renamed.app, ["task:new"]) == ["task:new"]
+    assert pausing.resume(System.loaded(renamed.plan, renamed.app), ["task:new"]) == ["task:new"]
     assert renamed.work(result.ready) == ["k"]
 
 
@@ -72,5 +73,5 @@ def test_an_override_of_a_former_name_applies_until_the_new_name_is_reset(rename
     store.override_limit("old", LimitOverride(concurrency=2, instead_of=(4, None)))
     store.override_limit("old=slow", LimitOverride(concurrency=1, instead_of=(4, None)))
     assert (capacity_of(renamed, "new"), capacity_of(renamed, "new", "slow")) == (2, 1)
-    override_limit(renamed.plan, lambda: renamed.app, "new", None, None)
+    override_limit(System.loaded(renamed.plan, renamed.app), "new", None, None)
     assert (capacity_of(renamed, "new"), capacity_of(renamed, "new", "slow")) == (4, 1)

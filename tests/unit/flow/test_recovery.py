@@ -19,6 +19,7 @@ from celeriac.flow.merging.claims import UniquenessClaimStore
 from celeriac.flow.merging.unique import duplicate_rule_from_policy, iter_claims
 from celeriac.publish import retrying
 from celeriac.records import LetterFilter
+from celeriac.runtime import System
 from faults.failing import failing
 from support.messages import take_all
 from support.waiting import eventually
@@ -369,7 +370,7 @@ def test_a_dependent_waits_for_the_replay_of_a_task_that_stored_no_result(make_s
     shop = make_shop_that_has_used_after(make_shop)
     first = shop.a.apply_async(("first",), {"fails": True}, ignore_result=True)
     shop.work()
-    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+    with closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as letters:
         letters.record_queued_letters()
         [letter] = letters.matching(LetterFilter())
         letters.edit(letter, CallEdit(kwargs={"fails": False}))

@@ -8,6 +8,7 @@ from celery import chain, chord, group, signature
 from celeriac import Operator, Policy
 from celeriac.control.explaining.why import explain
 from celeriac.control.policies.pausing import pause
+from celeriac.runtime import System
 from support.messages import take_all
 
 #: A digit is a group of that size, "t" a task, and two of them together a chord.
@@ -122,7 +123,7 @@ def test_replaced_task_gets_the_results_of_the_final_group(make_shop, shape, pla
 def test_workflow_can_be_explained_and_cancelled_at_each_level(make_shop, form, paused_level):
     shop = make_shop(Policy(concurrency=1))
     shop.app.set_current()
-    pause(shop.plan, lambda: shop.app, ["task:a"])
+    pause(System.loaded(shop.plan, shop.app), ["task:a"])
     tasks = [shop.a if level == paused_level else shop.b for level in range(3)]
     groups = [group(task.si(level), task.si(level)) for level, task in enumerate(tasks)]
     workflows = {

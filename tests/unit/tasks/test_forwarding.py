@@ -17,6 +17,7 @@ from celeriac.control.deadletters.service import DeadLetterService, letter_filte
 from celeriac.errors import NotNow
 from celeriac.internals.celery import BODY_FIELD
 from celeriac.plan import Batch, Retry, Security, Sender
+from celeriac.runtime import System
 from celeriac.security.encryption import new_key, new_signing_pair
 
 #: JSON would change the key and the tuple, and cannot encode the set.
@@ -248,7 +249,7 @@ def test_replay_keeps_the_body_the_serializer_and_the_compression(
 
     waits.apply_async((ROW,), **AS_PICKLE)
     shop.work()
-    with closing(DeadLetterService(shop.plan, lambda: shop.app)) as letters:
+    with closing(DeadLetterService(System.loaded(shop.plan, shop.app))) as letters:
         letters.record_queued_letters()
         assert letters.replay([letter.id for letter in letters.page(letter_filter())]).done
     assert shop.work() == [ROW, ROW]

@@ -1,7 +1,7 @@
 """The `PendingStore` adapter for a broker, built on its `BrokerAdmin` and its channel."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any, NamedTuple
@@ -26,7 +26,7 @@ from celeriac.pending import (
 )
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 from celeriac.transports.admin import (
     DEFERRAL_REASONS,
     DELAYED,
@@ -75,10 +75,10 @@ class BrokerPendingStore:
     name = "broker"
     states: tuple[PendingState, ...] = ("scheduled", "ready", "reserved", "running")
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
-        self._plan = plan
-        self._load_app = load
-        self._capabilities = capabilities_of(plan.broker)
+    def __init__(self, system: System) -> None:
+        self._plan = system.plan
+        self._system = system
+        self._capabilities = capabilities_of(system.plan.broker)
         self._admin: BrokerAdmin | None = None
         self.queue_states: dict[str, QueueState] = {}
 
@@ -205,7 +205,7 @@ class BrokerPendingStore:
         names = [state.name for state in self._nonempty_queues(queue)]
         if not names:
             return
-        with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+        with self._open_channel(BrokerSettings.from_app(self._system.app, self._plan)) as channel:
             for messages in channel.hide_and_revoke_matching(
                 names, selection, time.time() + _HIDE_REVOKED_FOR_S
             ):
@@ -243,7 +243,7 @@ class BrokerPendingStore:
             )
 
         if names:
-            yield from move_messages_between_brokers(self._load_app(), target, names, count_movable)
+            yield from move_messages_between_brokers(self._system.app, target, names, count_movable)
 
     def purge_queue(self, queue: str) -> PurgeCounts:
         """Delete a queue's remaining messages.
@@ -256,7 +256,7 @@ class BrokerPendingStore:
         # The counts of SQS are approximate.
         if not (remaining or self._capabilities.hides_delayed):
             return PurgeCounts(revoked=0, deleted=0)
-        app = self._load_app()
+        app = self._system.app
         with self._open_channel(BrokerSettings.from_app(app, self._plan)) as channel:
             if self._capabilities.hides_delayed and self._capabilities.is_ours:
                 return _revoke_and_purge_ready_tasks(channel, queue, make_revoke_callback(app))
@@ -274,7 +274,7 @@ class BrokerPendingStore:
         if selection != TaskFilter(spared=selection.spared) or not self._capabilities.hands_out:
             raise self._unsupported_operation_error("remove individual tasks from its queues")
         for state in self._nonempty_queues(queue):
-            with self._open_channel(BrokerSettings.from_app(self._load_app(), self._plan)) as channel:
+            with self._open_channel(BrokerSettings.from_app(self._system.app, self._plan)) as channel:
                 yield from _fetch_and_revoke_queued_tasks(
                     Queue(state.name, channel=channel), state.ready, revoke
                 )

@@ -1,9 +1,8 @@
 """The `PendingStore` adapter for a broker that the plan lists but that is not in use."""
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from functools import cache
 
 from msgspec.structs import replace
 lazy from celery import Celery
@@ -25,8 +24,8 @@ from celeriac.pending import (
     StoredMessage,
     TaskFilter,
 )
-from celeriac.plan import Plan
 from celeriac.redaction import redacted
+from celeriac.runtime import System
 from celeriac.system.alive import process_may_be_alive
 
 #: This broker is often down, and a process that polls should not wait for its timeout every time.
@@ -45,25 +44,25 @@ class InactiveBrokerStore:
     that are blocked in a coordination store that belongs to the other broker.
 
     Args:
-        plan: The plan, with the broker that is in use.
+        system: The plan and its app.
         url: The other broker.
-        load: Returns the plan's app.
     """
 
     states: tuple[PendingState, ...] = ("staged",)
 
-    def __init__(self, plan: Plan, url: str, load: Callable[[], Celery]) -> None:
+    def __init__(self, system: System, url: str) -> None:
+        plan = system.plan
         self.url = url
         self.name = inactive_broker_store_name(url)
         other_plan = copy_plan_with_single_broker(plan, url)
         self._is_less_preferred = plan.brokers.index(url) > plan.brokers.index(plan.broker)
         self._shares_results = other_plan.results == plan.results
-        self._load_other = cache(lambda: create_app_for_other_broker(load(), other_plan))
-        self.broker = BrokerPendingStore(other_plan, self._load_other)
+        self._other = System(other_plan, lambda: create_app_for_other_broker(system.app, other_plan))
+        self.broker = BrokerPendingStore(self._other)
         self._outage: tuple[float, BrokerUnavailable] | None = None
         self._stores: list[PendingStore] = [self.broker]
         if other_plan.coordination != plan.coordination:
-            self._stores.insert(0, BlockedTaskStore(other_plan, self._load_other))
+            self._stores.insert(0, BlockedTaskStore(self._other))
 
     def count(self) -> Sequence[PendingCount]:
         if self._outage is not None and time.monotonic() < self._outage[0]:
@@ -98,7 +97,7 @@ class InactiveBrokerStore:
             )
         else:
             has_workers = any(queue.consumers for queue in self.broker.queue_states.values())
-        return not has_workers and (self._shares_results or not count_unfinished_chords(self._load_other()))
+        return not has_workers and (self._shares_results or not count_unfinished_chords(self._other.app))
 
     def find(self, task_id: str) -> PendingTask | None:
         tasks = (store.find(task_id) for store in self._stores)

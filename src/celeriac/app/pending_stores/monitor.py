@@ -1,7 +1,5 @@
 """Repeated counts of pending tasks for a long-running process, with a deadline for each store."""
 
-from collections.abc import Callable
-
 lazy from celery import Celery
 
 from celeriac.app.pending_stores.registry import PendingTasks
@@ -9,19 +7,20 @@ from celeriac.errors import BrokerUnavailable
 from celeriac.observe.metrics.sources import TimeLimitedSource
 from celeriac.pending import PendingCounts, UnavailableStore
 from celeriac.plan import Plan
+from celeriac.runtime import System
 
 
 def count_ready_tasks(plan: Plan, app: Celery) -> PendingCounts:
     """Count the tasks that are ready for a worker, on connections that are closed afterwards."""
-    with PendingTasks(plan, lambda: app) as pending:
+    with PendingTasks(System.loaded(plan, app)) as pending:
         return pending.count(["ready"])
 
 
 class PendingTaskCounter:
     """Counts all stores concurrently, so that a store that hangs cannot hide the others. Thread-safe."""
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery], timeout_s: float = 3.0) -> None:
-        pending = PendingTasks(plan, load)
+    def __init__(self, system: System, timeout_s: float = 3.0) -> None:
+        pending = PendingTasks(system)
         self.broker = pending.broker
         self._readers = [
             (store, TimeLimitedSource(store.name, store.count, timeout_s)) for store in pending.stores

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import cache
 from typing import Self
 
 lazy from celery import Celery
@@ -27,9 +26,8 @@ from celeriac.pending import (
     TaskScanResult,
     UnavailableStore,
 )
-from celeriac.plan import Plan
 from celeriac.publish.amqp import open_spool
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 from celeriac.worker.revoking import give_up_starts
 from celeriac.worker.waking import UnusedStarts
 
@@ -48,8 +46,7 @@ class PendingTasks:
     `gaps`, and the caller must report them. Use an instance from one thread at a time, and close it afterwards.
 
     Args:
-        plan: The plan, with the broker that is in use.
-        load: Returns the plan's app. It is called only by operations that need the app.
+        system: The plan and its app.
 
     Attributes:
         stores: The stores in the order in which a task passes through them. Hand-offs copy first and delete
@@ -57,19 +54,18 @@ class PendingTasks:
         broker: The store of the broker that is in use. It is the last of `stores`.
     """
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
-        self._load = cache(load)
-        self.broker = BrokerPendingStore(plan, self._load)
+    def __init__(self, system: System) -> None:
+        plan = system.plan
+        self._system = system
+        self.broker = BrokerPendingStore(system)
         stores: list[PendingStore] = []
         if plan.outbox_url is not None:
-            stores.append(OutboxPendingStore(plan, self._load))
+            stores.append(OutboxPendingStore(system))
         if open_spool(plan) is not None:
             stores.append(SpoolPendingStore(plan))
         if plan.broker in plan.brokers:
-            stores += [
-                InactiveBrokerStore(plan, url, self._load) for url in plan.brokers if url != plan.broker
-            ]
-        self._blocked = BlockedTaskStore(plan, self._load)
+            stores += [InactiveBrokerStore(system, url) for url in plan.brokers if url != plan.broker]
+        self._blocked = BlockedTaskStore(system)
         self.stores: tuple[PendingStore, ...] = (*stores, self._blocked, self.broker)
 
     @classmethod
@@ -77,7 +73,7 @@ class PendingTasks:
         """Return the registry of an app that was created or adopted by Celeriac."""
         # Reading a setting makes the app select its broker, which can replace the plan in its runtime.
         app.conf.get("broker_url")
-        return cls(runtime_of(app).plan, lambda: app)
+        return cls(System.loaded(runtime_of(app).plan, app))
 
     def __enter__(self) -> Self:
         return self
@@ -173,7 +169,7 @@ class PendingTasks:
             queue: Only remove the tasks of this queue.
             on_progress: Called with the size of each batch of removed tasks.
         """
-        app = self._load()
+        app = self._system.app
         starts = UnusedStarts(app)
         revoke = make_revoke_callback(app, starts)
         removed: dict[str, None] = {}

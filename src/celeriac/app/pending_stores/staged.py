@@ -29,7 +29,7 @@ from celeriac.publish.draining import (
     publish_and_delete_records,
 )
 from celeriac.publish.spool import SpoolRecord
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 from celeriac.transports.generic import broker_unreachable_error
 lazy from celeriac.publish.outbox.databases import DJANGO
 lazy from celeriac.publish.outbox.sequences import find_quarantined_predecessor
@@ -251,8 +251,8 @@ class OutboxPendingStore:
     name = "outbox"
     states: tuple[PendingState, ...] = ("staged",)
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
-        self._tables = [_OutboxTable(plan, url, load) for url in plan.outbox_urls]
+    def __init__(self, system: System) -> None:
+        self._tables = [_OutboxTable(system, url) for url in system.plan.outbox_urls]
 
     def close(self) -> None:
         for table in self._tables:
@@ -287,10 +287,10 @@ class OutboxPendingStore:
 class _OutboxTable(_UnpublishedTaskStore):
     name = OutboxPendingStore.name
 
-    def __init__(self, plan: Plan, url: str, load: Callable[[], Celery]) -> None:
-        self._plan = plan
+    def __init__(self, system: System, url: str) -> None:
+        self._plan = system.plan
         self._url = url
-        self._load = load
+        self._system = system
         self._opened: Outbox | None = None
 
     def close(self) -> None:
@@ -305,14 +305,14 @@ class _OutboxTable(_UnpublishedTaskStore):
             return None
         with suppress(CeleriacError):  # The task is pending even if its app cannot be loaded.
             for record, _ in self._read_record_page(0, task_id):
-                if earlier := find_quarantined_predecessor(self._outbox, self._load, record):
+                if earlier := find_quarantined_predecessor(self._outbox, self._system, record):
                     return replace(task, is_ordered=True, holders=(earlier,))
         return task
 
     @property
     def _outbox(self) -> Outbox:
         if self._opened is None:
-            self._opened = open_outbox(self._plan, self._url, self._load)
+            self._opened = open_outbox(self._system, self._url)
         return self._opened
 
     def _read_record_page(self, after: int, task_id: str | None) -> list[tuple[SpoolRecord, str | None]]:
@@ -337,11 +337,12 @@ class _OutboxTable(_UnpublishedTaskStore):
         publish_and_delete_records(self._outbox, send, records, full_queues, halted)
 
 
-def open_outbox(plan: Plan, url: str | None, load: Callable[[], Celery]) -> Outbox:
-    """Return one of the plan's outbox tables. If it is in a Django database, call `load` first to set up Django."""
+def open_outbox(system: System, url: str | None) -> Outbox:
+    """Return one of the plan's outbox tables."""
+    plan = system.plan
     # Only projects with an outbox pay for importing SQLAlchemy.
     if (url or "").startswith(DJANGO):
-        load()
+        _ = system.app  # Loading the app sets up Django.
         try:
             return Outbox(plan, url)
         except (ImproperlyConfigured, ConnectionDoesNotExist) as error:

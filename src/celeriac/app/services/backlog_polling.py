@@ -12,7 +12,7 @@ from celeriac.events import emit
 from celeriac.executors.autoscale import QueueSample
 from celeriac.pending import PendingCounts
 from celeriac.plan import Plan
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 from celeriac.system.loops import BackgroundLoop
 from celeriac.transports.admin import BrokerAdmin, QueueState
 from celeriac.transports.registry import open_admin
@@ -83,7 +83,7 @@ class QueueBacklogPoller:
         # Workers release due work from the other stores, so those only matter for a queue that has no worker.
         other_store_counts = PendingCounts()
         if not all(queue.consumers for queue in queues):
-            self._pending = self._pending or PendingTasks(plan, lambda: self._app)
+            self._pending = self._pending or PendingTasks(System.loaded(plan, self._app))
             other_store_counts = self._pending.count(["blocked", "staged"], with_broker=False)
         runnable = {
             queue.name: queue.ready

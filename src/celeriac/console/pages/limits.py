@@ -170,7 +170,7 @@ def reset_circuit_breaker(context: ConsoleContext, request: PageRequest) -> Acti
     key = request.form.get("key") or None
     context.invalidate_cache()
     states = {it.state for it in reads.read_breaker_reports(context).value or () if it.name == name}
-    note = reset_breaker(context.plan, name, context.app, key)
+    note = reset_breaker(context.system, name, key)
     if states == {"closed"}:
         return ActionResult(f'Circuit breaker "{name}" was already closed.', "/limits", is_outdated=True)
     scope = "" if key is None else " for that key"
@@ -183,7 +183,7 @@ def reset_listed_breaker(context: ConsoleContext, request: PageRequest) -> Actio
     """Close a circuit breaker whose name or key the user may not see."""
     context.invalidate_cache()
     breaker = find_breaker(context, request.path["id"])
-    note = reset_breaker(context.plan, breaker.name, context.app, breaker.key)
+    note = reset_breaker(context.system, breaker.name, breaker.key)
     return ActionResult(f"Closed the circuit breaker. {note or ''}".strip(), "/limits", is_partial=bool(note))
 
 
@@ -203,7 +203,7 @@ def override_or_restore_limit(context: ConsoleContext, request: PageRequest) -> 
                 "CONSOLE-983", "The key has no value of its own. Nothing was changed.", fix="fill in a value"
             )
     unreached = limits.override_limit(
-        context.plan, context.app, name, concurrency, rate or None, key, replaces=not is_added
+        context.system, name, concurrency, rate or None, key, replaces=not is_added
     )
     done = "Changed" if concurrency or rate else "Reset"
     scope = f" for {_describe_target(context, request, 'key', key)}" if key else ""
@@ -256,7 +256,7 @@ def pause_target(
     until = request.requested_pause_end()
     context.invalidate_cache()
     was_paused = target in (reads.read_active_pauses(context).value or {})
-    is_changed = bool(pausing.pause(context.plan, context.app, [target], until))
+    is_changed = bool(pausing.pause(context.system, [target], until))
     return pause_result(f'{kind} "{name}"', redirect, until, was_paused=was_paused, is_changed=is_changed)
 
 
@@ -269,7 +269,7 @@ def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionR
     ]
     if len(targets) != 1:
         raise not_found_error("This pause", "Limits page")
-    pausing.resume(context.plan, context.app, targets)
+    pausing.resume(context.system, targets)
     kind, _, name = targets[0].partition(":")
     return ActionResult(f"Resumed {_describe_target(context, request, kind, name)}.", "/limits")
 

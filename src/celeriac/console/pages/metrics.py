@@ -79,7 +79,7 @@ def show_metrics(context: ConsoleContext, request: PageRequest) -> PageContent:
             sorted({*context.plan.queues, *(row.queue for row in totals if row.queue)}),
             sorted({row.queue for row in rows if row.queue}),
             compute_task_statistics(row for row in rows if queue in (None, row.queue)),
-            read_pool_advice(context.plan, context.app, context.stats, period),
+            read_pool_advice(context.system, context.stats, period),
         )
 
     queues, own_queues, tasks, pools = context.cached_read(

@@ -25,6 +25,7 @@ from celeriac.message.user_data import Public
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote
+from celeriac.runtime import System
 from celeriac.steps.journals.administration import abandon_cleanups, request_cleanups
 from celeriac.units import format_count
 
@@ -196,7 +197,7 @@ def _revoke(plan: Plan, app: Celery, task_id: str) -> None:
     """Keep a call from running after its successors, even if its message cannot be found now."""
     flow = get_flow_control(app)
     store_revocations(flow.context, [task_id])
-    with PendingTasks(plan, lambda: app) as pending:
+    with PendingTasks(System.loaded(plan, app)) as pending:
         if pending.remove(TaskFilter(ids=frozenset([task_id]))).ids:
             return
     if supports_remote_control(app):

@@ -24,6 +24,7 @@ from celeriac.flow import get_flow_control
 from celeriac.flow.interventions.revocations import marker_of, store_cancellations
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
+from celeriac.runtime import System
 from celeriac.schedule.sending import has_result_backend
 from celeriac.units import format_count
 
@@ -45,7 +46,7 @@ def cancel(
     """
     with (
         audited_action(plan, "cancel", describe_by_id_or_count(tuple(ids), "task")) as entry,
-        PendingTasks(plan, lambda: app) as pending,
+        PendingTasks(System.loaded(plan, app)) as pending,
         ending_children(plan, app) as missed,
     ):
         cancelled = end_calls(plan, app, pending, ids, abandon_cleanup=abandon_cleanup)
@@ -133,7 +134,7 @@ def _find_dead_members(
 ) -> tuple[dict[str, CanvasTasks], list[str]]:
     """Return the dead tasks of each canvas, and a sentence if they could not be searched."""
     try:
-        with closing(DeadLetterService(plan, lambda: app)) as letters:
+        with closing(DeadLetterService(System.loaded(plan, app))) as letters:
             members = letters.find_members(set(names))
     except RecordsError as error:
         return {}, [f"The dead letters were not searched: {error.message}"]

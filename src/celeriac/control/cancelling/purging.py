@@ -17,6 +17,7 @@ from celeriac.events import emit
 from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.runtime import System
 from celeriac.units import format_count
 
 
@@ -64,7 +65,7 @@ def purge(
     choice = TaskFilter(sent_before=sent_before if can_select else None)
     with (
         audited_action(plan, "purge", f"queue {queue}") as entry,
-        PendingTasks(plan, lambda: app) as pending,
+        PendingTasks(System.loaded(plan, app)) as pending,
         ending_children(plan, app) as missed,
         sparing_cleanups(app, pending, choice, queue) as removable,
     ):
@@ -106,11 +107,12 @@ def purge(
     return with_missed_children(purged, missed)
 
 
-def purge_queues_at_start(plan: Plan, load: Callable[[], Celery]) -> None:
+def purge_queues_at_start(system: System) -> None:
     """Purge the queues that have `purge_at_start` set, except for the dead-letter queue."""
+    plan = system.plan
     names = {name for name, queue in plan.queues.items() if queue.purge_at_start}
     for name in sorted(names - {plan.letters.queue}):
-        purged = purge(plan, load(), name)
+        purged = purge(plan, system.app, name)
         emit("control", "queue.purged", queue=name, count=purged.revoked + purged.deleted)
         for problem in purged.unseen:
             emit("app", "app.misconfigured", problem=problem)

@@ -28,7 +28,7 @@ from celeriac.pending import TaskFilter
 from celeriac.plan import Plan
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, SCHEDULE_CHANGE, is_in_outbox_block
 from celeriac.publish.joining import choosing_transaction, joins_transaction
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 
 
 class _Matching(msgspec.Struct, frozen=True):
@@ -119,7 +119,7 @@ def apply_cancellation(app: Celery, payload: bytes) -> None:
 
 def _cancel_waiting(plan: Plan, app: Celery, choice: TaskFilter, queue: str | None) -> CancelResult:
     # A broker that cannot be searched refuses a filter that matches nothing elsewhere.
-    with PendingTasks(plan, lambda: app) as pending:
+    with PendingTasks(System.loaded(plan, app)) as pending:
         listing = pending.scan(choice, queue, limit=1)
     if not listing.tasks and all(gap.is_unsupported for gap in listing.gaps):
         return CancelResult()

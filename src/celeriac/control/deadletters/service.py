@@ -10,7 +10,6 @@ from typing import Any
 import msgspec
 from kombu.exceptions import OperationalError
 from msgspec.structs import replace
-lazy from celery import Celery
 
 from celeriac.app.deployment.store_record import StoreRecord
 from celeriac.control.acting import (
@@ -45,11 +44,10 @@ from celeriac.internals.sending import describe_argument_mismatch
 from celeriac.message.canvas import canvas_ids_of_task
 from celeriac.message.pickled import has_packed_form, may_be_pickled
 from celeriac.message.stubs import has_stored_body
-from celeriac.plan import Plan
 from celeriac.plan.brokers import is_host_local_store
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter import OPEN as OPEN  # noqa: PLC0414 - the callers of this module import it here
-from celeriac.runtime import make_dead_letter_callback
+from celeriac.runtime import System, make_dead_letter_callback
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.tasks.pickled import pickle_mismatch
 from celeriac.units import format_count
@@ -141,10 +139,10 @@ def letter_filter(
 class DeadLetterService:
     """A project's dead letters. Every method raises `RecordsError` if the database is unavailable."""
 
-    def __init__(self, plan: Plan, app: Callable[[], Celery], clock: Clock = SYSTEM) -> None:
-        """Create the service. `app` is called only when the broker or the Celery settings are needed."""
-        self._plan = plan
-        self._load_app = app
+    def __init__(self, system: System, clock: Clock = SYSTEM) -> None:
+        """Create the service. It loads the app only when the broker or the Celery settings are needed."""
+        self._plan = system.plan
+        self._system = system
         self._clock = clock
 
     def record_queued_letters(self, timeout_s: float = _CATCH_UP_S) -> int:
@@ -158,11 +156,11 @@ class DeadLetterService:
             OtherStore: If the deployment keeps its dead letters in another database.
         """
         recorder = DeadLetterRecorder(
-            self._app,
+            self._system.app,
             self._records,
             queue=self._plan.letters.queue,
             clock=self._clock,
-            on_new=make_dead_letter_callback(self._app),
+            on_new=make_dead_letter_callback(self._system.app),
         )
         try:
             return recorder.record_queued_letters(timeout_s, only_copies=not self._has_lasting_records)
@@ -239,7 +237,7 @@ class DeadLetterService:
         call = None
         unreadable = None
         try:
-            call = load_letter_call(letter, self._app)
+            call = load_letter_call(letter, self._system.app)
         except (UnreadableTaskCall, PayloadError) as error:
             unreadable = str(error)
         warnings = tuple(self.replay_warnings([letter.id]))
@@ -264,7 +262,7 @@ class DeadLetterService:
 
     def _inline_call(self, letter: Letter) -> DecodedCall | None:
         try:
-            call = decode_call(letter, self._app)
+            call = decode_call(letter, self._system.app)
         except UnreadableTaskCall:
             return None
         return call if isinstance(call, DecodedCall) else None
@@ -286,7 +284,7 @@ class DeadLetterService:
 
     def editable_call(self, letter_id: str) -> DecodedCall:
         """Return a letter's call for editing, or an empty call if it cannot be decoded."""
-        return load_call_or_empty(self._require_unresolved_letter(letter_id), self._app)
+        return load_call_or_empty(self._require_unresolved_letter(letter_id), self._system.app)
 
     def edit(self, letter_id: str, change: CallEdit) -> Letter:
         """Change a letter's call and return the updated letter. The original message is preserved.
@@ -299,8 +297,8 @@ class DeadLetterService:
         self.require_permission_to_change_task([letter_id], change)
         with audited_action(self._plan, "edit", f"letter {letter_id}") as entry:
             letter = self._require_unresolved_letter(letter_id)
-            before = load_call_or_empty(letter, self._app)
-            edited = edit_letter_call(letter, change, self._app)
+            before = load_call_or_empty(letter, self._system.app)
+            edited = edit_letter_call(letter, change, self._system.app)
             if not self._is_of_other_app(letter, edited) and (problem := self.predict_failure(edited)):
                 raise _invalid_edit_error(letter, problem)
             if not self._records.store_edited_message(edited, letter.edited_at):
@@ -311,7 +309,9 @@ class DeadLetterService:
                 )
             if edited.task != letter.task:
                 entry.note("changed task", f"{letter.task or 'none'} to {edited.task}")
-            entry.note("changed arguments", *changed_paths(before, load_call_or_empty(edited, self._app)))
+            entry.note(
+                "changed arguments", *changed_paths(before, load_call_or_empty(edited, self._system.app))
+            )
             return get_letter_or_raise(self._records, letter_id)
 
     def require_permission_to_change_task(self, ids: Sequence[str], change: CallEdit) -> None:
@@ -329,8 +329,8 @@ class DeadLetterService:
             is_whole_call = change.args is not None and change.kwargs is not None
             if not is_whole_call:
                 # An unreadable call would be edited as an empty one.
-                decode_call(letter, self._app)
-            edited = edit_letter_call(letter, change, self._app)
+                decode_call(letter, self._system.app)
+            edited = edit_letter_call(letter, change, self._system.app)
             if is_whole_call and self._is_of_other_app(letter, edited):
                 return None
             return self.predict_failure(edited)
@@ -342,7 +342,7 @@ class DeadLetterService:
     def _is_of_other_app(self, letter: Letter, edited: Letter) -> bool:
         """Return whether only the app of another pool has an edited call's task, so that it cannot be checked."""
         is_known_to_workers = edited.task == letter.task and letter.reason != "unknown-task"
-        return is_known_to_workers and edited.task not in self._app.tasks
+        return is_known_to_workers and edited.task not in self._system.app.tasks
 
     def edit_all(
         self, ids: Sequence[str], change: CallEdit, *, dry_run: bool = False
@@ -367,9 +367,9 @@ class DeadLetterService:
     def predict_failure(self, letter: Letter) -> str | None:
         """Return why this app would refuse a letter's call, or None if no reason is apparent."""
         name, call = letter.task or "", self._inline_call(letter)
-        if self._app.tasks.get(name) is None:
+        if self._system.app.tasks.get(name) is None:
             return f'task "{name}" is not registered in this app'
-        task = self._app.tasks[name]
+        task = self._system.app.tasks[name]
         # Tasks with pickled arguments turn Celery's check off.
         reason = call and (
             (may_be_pickled(letter.headers) and pickle_mismatch(task, call.args, call.kwargs))
@@ -463,7 +463,7 @@ class DeadLetterService:
             if selection.anyway and selection.warnings:
                 entry.outcome += ", despite warnings"
             self._note_task_names(entry, outcome.done)
-            continue_ordered_keys(self._plan, lambda: self._app, self._records, set(outcome.done))
+            continue_ordered_keys(self._system, self._records, set(outcome.done))
             return outcome
 
     def _note_task_names(self, entry: AuditedAction, ids: Sequence[str]) -> None:
@@ -472,7 +472,7 @@ class DeadLetterService:
             entry.note("tasks", *(count.task for count in counts if count.task))
 
     def _open_replayer(self) -> closing[DeadLetterReplayer]:
-        return closing(DeadLetterReplayer(self._app, self._records, self._clock))
+        return closing(DeadLetterReplayer(self._system.app, self._records, self._clock))
 
     def discard(
         self,
@@ -489,7 +489,7 @@ class DeadLetterService:
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
         with audited_action(self._plan, "discard", describe_by_id_or_count(tuple(ids), "letter")) as entry:
-            discarder = LetterDiscarder(self._plan, lambda: self._app, self._records)
+            discarder = LetterDiscarder(self._system, self._records)
             results = discarder.discard_all(ids, abandon_cleanup=abandon_cleanup)
             outcome = _collect_successes_and_failures(results, on_progress)
             entry.outcome = _describe_outcome_for_audit_log("discarded", outcome)
@@ -499,7 +499,7 @@ class DeadLetterService:
     def discard_letters_of_tasks(self, task_ids: Sequence[str]) -> dict[str, CeleriacError | None]:
         """Discard letters as part of a cancellation. Return each task that had one, with the error that has kept it."""
         self.record_queued_letters()
-        discarder = LetterDiscarder(self._plan, lambda: self._app, self._records)
+        discarder = LetterDiscarder(self._system, self._records)
         outcomes: dict[str, CeleriacError | None] = {}
         for chunk in batched(task_ids, _PAGE_SIZE, strict=False):
             ids = self._records.ids(LetterFilter(task_ids=chunk, states=("waiting",)))
@@ -517,7 +517,7 @@ class DeadLetterService:
         page = self.page(wanted, _PAGE_SIZE)
         while page:
             for letter in filter(is_trusted, page):
-                body: object = ((), {}, read_canvas(letter, self._app))
+                body: object = ((), {}, read_canvas(letter, self._system.app))
                 for name in canvas_ids & canvas_ids_of_task(letter.headers, body):
                     members.setdefault(name, set()).add(str(letter.task_id))
             page = self.page(wanted, _PAGE_SIZE, page[-1])
@@ -565,10 +565,10 @@ class DeadLetterService:
             "call": None,
         }
         try:
-            message = load_message(letter, self._app)
+            message = load_message(letter, self._system.app)
             if has_stored_body(letter.headers):
                 fields["stored_body"] = base64.b64encode(message.body).decode()
-            fields["call"] = msgspec.structs.asdict(decode_message(message, self._app))
+            fields["call"] = msgspec.structs.asdict(decode_message(message, self._system.app))
         except (UnreadableTaskCall, PayloadError) as error:
             if has_stored_body(letter.headers) and "stored_body" not in fields:
                 fields["not_loaded"] = str(error).partition("\n")[0]
@@ -582,10 +582,6 @@ class DeadLetterService:
     @cached_property
     def _records(self) -> DeadLetterStore:
         return DeadLetterStore(self._plan.state, self._plan.folder, self._clock)
-
-    @cached_property
-    def _app(self) -> Celery:
-        return self._load_app()
 
     def _require_unresolved_letter(self, letter_id: str) -> Letter:
         return get_waiting_letter_or_raise(self._records, letter_id)

@@ -29,6 +29,7 @@ from celeriac.payloads.results import reading_summaries
 from celeriac.payloads.store import NOTE, Note, is_sole_owner
 from celeriac.records import AuditLog, DeadLetterStore, LetterFilter, RunStore
 from celeriac.redaction import shell_quote
+from celeriac.runtime import System
 from celeriac.schedule.sending import has_result_backend
 from celeriac.steps.journals.administration import find_unfinished
 from celeriac.units import format_count
@@ -153,7 +154,7 @@ class _Erasure:
 
     def _discard_letters(self) -> None:
         """Discard first, which releases the ordered keys and the tasks that are waiting for a replay."""
-        with closing(DeadLetterService(self._plan, lambda: self._app)) as letters:
+        with closing(DeadLetterService(System.loaded(self._plan, self._app))) as letters:
             for chunk in in_chunks(self._targets.erasable()):
                 unresolved = letters.matching(LetterFilter(task_ids=chunk, states=OPEN))
                 letters.discard(letters.waiting_letter_ids_of_tasks(chunk))

@@ -8,13 +8,13 @@ from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.pending_stores.demand import count_runnable_tasks
 from celeriac.app.pending_stores.monitor import PendingTaskCounter
 from celeriac.app.setup.broker_selection import supports_remote_control
-from celeriac.control.broker import LoadApp, list_live_consumers, queue_states_with_consumer_counts
+from celeriac.control.broker import list_live_consumers, queue_states_with_consumer_counts
 from celeriac.control.fleet.worker_queries import live_local_worker_heartbeats, pool_of_worker
 from celeriac.observe.metrics.scaling import ReadyAndRunningTaskCounts
 from celeriac.observe.metrics.sources import BrokerQueueStates
 from celeriac.pending import PendingCounts
-from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.runtime import System
 
 __all__ = ["BrokerQueueStateReader", "RunnableAndRunningTaskCounter", "pool_of_worker"]
 
@@ -26,25 +26,24 @@ _REPLY_TIMEOUT_S = 1.0
 class BrokerQueueStateReader:
     """A `BrokerSource` that keeps its connection open between scrapes."""
 
-    def __init__(self, plan: Plan, load: LoadApp) -> None:
-        self._plan = plan
-        self._load = load
-        self._broker = PendingTasks(plan, load).broker
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._broker = PendingTasks(system).broker
 
     def __call__(self) -> BrokerQueueStates:
         self._broker.count()
         return BrokerQueueStates(
-            queues=queue_states_with_consumer_counts(self._plan, self._broker, self._load, age_if_empty=0.0)
+            queues=queue_states_with_consumer_counts(self._system, self._broker, age_if_empty=0.0)
         )
 
 
 class RunnableAndRunningTaskCounter:
     """A `WorkloadSource` that counts the runnable tasks of all stores, and the running tasks of each pool."""
 
-    def __init__(self, plan: Plan, load: LoadApp) -> None:
-        self._plan = plan
-        self._load = load
-        self._monitor = PendingTaskCounter(plan, load, _STORE_TIMEOUT_S)
+    def __init__(self, system: System) -> None:
+        self._plan = system.plan
+        self._system = system
+        self._monitor = PendingTaskCounter(system, _STORE_TIMEOUT_S)
 
     def __call__(self) -> ReadyAndRunningTaskCounts:
         counts = self._monitor.count()
@@ -55,8 +54,8 @@ class RunnableAndRunningTaskCounter:
     def _count_running(self, counts: PendingCounts) -> Counter[str]:
         broker = capabilities_of(self._plan.broker, self._plan.celery.get("broker_transport"))
         if broker.has_view and broker.shows_workers:
-            return _sum_by_pool((item.name, item.running) for item in list_live_consumers(self._plan))
-        app = self._load()
+            return _sum_by_pool((item.name, item.running) for item in list_live_consumers(System(self._plan)))
+        app = self._system.app
         can_ask_workers = supports_remote_control(app)
         if can_ask_workers:
             active: dict[str, Any] = app.control.inspect(timeout=_REPLY_TIMEOUT_S).active() or {}

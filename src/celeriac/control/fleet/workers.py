@@ -18,6 +18,7 @@ from celeriac.message.user_data import Public
 from celeriac.pending import PendingState, PendingTask
 from celeriac.plan import Plan
 from celeriac.plan.executors import executor_of_modules
+from celeriac.runtime import System
 from celeriac.transports.admin import ConsumerState
 from celeriac.units import format_count
 
@@ -60,7 +61,7 @@ def live_workers(plan: Plan, app: Celery) -> list[ConsumerState]:
     """Return the consumers that run tasks. The recorder and the console also consume, but are not workers."""
     return [
         consumer
-        for consumer in list_live_consumers(plan, lambda: app)
+        for consumer in list_live_consumers(System.loaded(plan, app))
         # A worker whose queues are all paused consumes none, but still has a name such as "web-1@host".
         if set(consumer.queues) - {plan.letters.queue} or ("@" in consumer.name and not consumer.queues)
     ]

@@ -1,11 +1,10 @@
 """The tasks that are waiting for an event, in `receive` or `wait_for`."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from itertools import islice
 
 import msgspec
-from celery import Celery
 
 from celeriac.app.pending_stores.blocked import BlockedTaskStore
 from celeriac.control.actions.steps import read_checkpoints
@@ -13,6 +12,7 @@ from celeriac.message.dependencies import split_event
 from celeriac.message.user_data import Public
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
+from celeriac.runtime import System
 from celeriac.steps import Progress
 
 MAX_LISTED = 5000
@@ -35,9 +35,9 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True):
     takes_value: bool
 
 
-def find_event_waits(plan: Plan, load: Callable[[], Celery]) -> list[PendingTask]:
+def find_event_waits(system: System) -> list[PendingTask]:
     """Return up to `MAX_LISTED` tasks that are waiting for an event, oldest first."""
-    with closing(BlockedTaskStore(plan, load)) as store:
+    with closing(BlockedTaskStore(system)) as store:
         return sorted(islice(store.scan_event_waits(), MAX_LISTED), key=lambda task: task.sent_at or 0.0)
 
 

@@ -5,14 +5,13 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
-lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.access.privacy import searchable_arguments
 from celeriac.control.broker import unknown_queue_error
 from celeriac.message.user_data import Masked, Public
 from celeriac.pending import PendingTask, TaskFilter
-from celeriac.plan import Plan
+from celeriac.runtime import System
 
 #: The most tasks that are read. They are those at the front of the queue.
 SCAN_MAX = 10_000
@@ -57,19 +56,19 @@ class Backlog(msgspec.Struct, frozen=True, kw_only=True):
     gaps: Public[tuple[str, ...]]
 
 
-def read_backlog(plan: Plan, load: Callable[[], Celery], queue: str, *, can_reveal: bool = True) -> Backlog:
+def read_backlog(system: System, queue: str, *, can_reveal: bool = True) -> Backlog:
     """Read up to `SCAN_MAX` waiting tasks of a queue, without changing them.
 
     Raises:
         BrokerError: If there is no such queue.
     """
-    with PendingTasks(plan, load) as pending:
-        if queue not in plan.queues:
+    with PendingTasks(system) as pending:
+        if queue not in system.plan.queues:
             counts = pending.count()
             if queue not in counts.queues and not counts.gaps:
-                raise unknown_queue_error(queue, sorted({*plan.queues, *counts.queues}))
+                raise unknown_queue_error(queue, sorted({*system.plan.queues, *counts.queues}))
         listing = pending.scan(TaskFilter(), queue, limit=SCAN_MAX)
-    tasks, arguments_of = listing.tasks, searchable_arguments(plan, load, can_reveal=can_reveal)
+    tasks, arguments_of = listing.tasks, searchable_arguments(system, can_reveal=can_reveal)
     by_argument = _largest_shares(
         tasks, lambda task: _ARGUMENT.findall(arguments_of(task.task, task.described))[:_ARGUMENTS_PER_TASK]
     )

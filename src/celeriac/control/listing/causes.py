@@ -1,9 +1,6 @@
 """The filters that select tasks by what they wait for or hold up. They read what the health checks count."""
 
-from collections.abc import Callable
 from contextlib import closing
-
-lazy from celery import Celery
 
 from celeriac.control.listing.dead_parts import find_chords_with_dead_parts
 from celeriac.control.listing.filters import TaskMatch, TaskQuery
@@ -12,16 +9,15 @@ from celeriac.coordination.permits import task_id_of_ticket
 from celeriac.flow.context import FlowContext
 from celeriac.flow.ordered.ordering import OrderedKeys
 from celeriac.plan import Plan
+from celeriac.runtime import System
 
 
-def select_by_cause(
-    plan: Plan, load: Callable[[], Celery], query: TaskQuery, matches: list[TaskMatch]
-) -> list[TaskMatch]:
+def select_by_cause(system: System, query: TaskQuery, matches: list[TaskMatch]) -> list[TaskMatch]:
     """Return the tasks that meet a query's `blocked_by` and `chord`."""
     if query.blocked_by is not None:
-        matches = _select_blocked(plan, query.blocked_by, matches)
+        matches = _select_blocked(system.plan, query.blocked_by, matches)
     if query.chord is not None and matches:
-        chords = (chord for chord in find_chords_with_dead_parts(plan, load) if chord.task == query.chord)
+        chords = (chord for chord in find_chords_with_dead_parts(system) if chord.task == query.chord)
         parts = {letter.id for chord in chords for letter in chord.letters}
         matches = [match for match in matches if match.letter and match.letter.id in parts]
     return matches

@@ -2,7 +2,6 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
@@ -10,9 +9,9 @@ import msgspec
 lazy from celery import Celery
 
 from celeriac.deadletters import UnreadableTaskCall, decode_call
-from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter
 from celeriac.records.database import has_current_schema
+from celeriac.runtime import System
 
 _MAX_LETTERS, _MAX_BYTES = 400, 8 * 2**20
 
@@ -30,19 +29,20 @@ class ChordWithDeadParts(msgspec.Struct, frozen=True, kw_only=True):
     letters: list[Letter]
 
 
-def find_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> list[ChordWithDeadParts]:
+def find_chords_with_dead_parts(system: System) -> list[ChordWithDeadParts]:
     """Return the chords of the newest unresolved dead letters, unless the result backend has forgotten them.
 
     Raises:
         RecordsError: If the records are unavailable.
     """
+    plan = system.plan
     if not has_current_schema(plan.state, plan.folder):
         return []
     with closing(DeadLetterStore(plan.state, plan.folder)) as records:
         parts = records.find_chord_parts(_MAX_LETTERS, _MAX_BYTES)
     if not parts:
         return []
-    app = load()
+    app = system.app
     keep_s = getattr(app.backend, "keep_chords_s", None)
     chords: dict[str, ChordWithDeadParts] = {}
     for letter in parts:
@@ -53,9 +53,9 @@ def find_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> list[
     return list(chords.values())
 
 
-def count_chords_with_dead_parts(plan: Plan, load: Callable[[], Celery]) -> Counter[str]:
+def count_chords_with_dead_parts(system: System) -> Counter[str]:
     """Count the chords that `find_chords_with_dead_parts` returns, by the task of their body."""
-    return Counter(chord.task for chord in find_chords_with_dead_parts(plan, load))
+    return Counter(chord.task for chord in find_chords_with_dead_parts(system))
 
 
 def _chord_of(letter: Letter, app: Celery) -> tuple[str, str] | None:

@@ -22,6 +22,7 @@ from celeriac.message.canvas import upcoming_canvas_tasks, upcoming_task_ids
 from celeriac.message.description import ERRBACK
 from celeriac.plan import Plan
 from celeriac.records import RUN_STATES, PlannedStep, RunFilter, RunRecord
+from celeriac.runtime import System
 from celeriac.security import message_guard_of
 
 MAX_RUNS = 5000
@@ -162,7 +163,7 @@ def decode_pending_messages(plan: Plan, app: Celery, gaps: list[str]) -> Iterato
 
 
 def _pending_messages(plan: Plan, app: Celery, gaps: list[str]) -> Iterator[TaskMessage]:
-    with PendingTasks(plan, lambda: app) as pending:
+    with PendingTasks(System.loaded(plan, app)) as pending:
         for store in pending.stores:
             try:
                 if store is not pending.broker:

@@ -1,12 +1,11 @@
 """Reporting on circuit breakers, and closing them manually."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
 
 import msgspec
-from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.control.acting import audited_action
@@ -24,6 +23,7 @@ from celeriac.flow.throttling.breaker_index import BreakerIndex, ListedBreaker, 
 from celeriac.message.user_data import Public
 from celeriac.plan import Breaker, Plan
 from celeriac.redaction import shell_quote
+from celeriac.runtime import System
 from celeriac.units import format_count
 
 _MAX_SUGGESTED_NAMES = 20
@@ -151,13 +151,11 @@ def find_unclosed_breaker(
         return None if state.state == "closed" else _report_state(plan, settings, breaker.key, state)
 
 
-def reset_breaker(
-    plan: Plan, name: str, load: Callable[[], Celery] | None = None, key: object = None
-) -> str | None:
+def reset_breaker(system: System, name: str, key: object = None) -> str | None:
     """Close a circuit breaker, which may be declared only in code.
 
     Args:
-        load: Returns the app. With it, the calls that the breaker has refused are released at once.
+        system: If it has an app, the calls that the breaker has refused are released at once.
         key: Close only the breaker of this key. By default, those of all keys are closed.
 
     Returns:
@@ -167,6 +165,7 @@ def reset_breaker(
         FlowError: If the plan has no such breaker and no breaker of that name has opened, or if it has no keys.
         CoordinationError: If the coordination store is unavailable.
     """
+    plan = system.plan
     forms: Sequence[str] = ()
     if key is not None:
         forms = [""] if key == "" else key_headers(key)
@@ -176,11 +175,11 @@ def reset_breaker(
     ):
         breakers = _select_breakers(plan, store, name, forms)
         SharedBreaker.reset_all(store, breakers)
-        if load is None:
+        if not system.has_app:
             return None
         with applying_to_backlog("the breaker was closed"):
-            wake_tasks_of_breakers(load(), {breaker.id for breaker in breakers})
-    app = load()
+            wake_tasks_of_breakers(system.app, {breaker.id for breaker in breakers})
+    app = system.app
     is_store_local = get_flow_control(app).context.store_may_be_unreachable_for_workers
     if name in _breakers_declared_in_plan(plan) or not is_store_local:
         return None

@@ -1,6 +1,5 @@
 """Reporting on the outbox, and flushing it on request."""
 
-from collections.abc import Callable
 from contextlib import closing
 
 import msgspec
@@ -12,6 +11,7 @@ from celeriac.errors import CommandError
 from celeriac.plan import Plan
 from celeriac.publish.draining import BrokerOutage, make_stored_message_sender
 from celeriac.redaction import redacted
+from celeriac.runtime import System
 from celeriac.units import format_count
 lazy from celeriac.publish.outbox.databases import outbox_not_configured_error
 lazy from celeriac.publish.outbox.relay import drain_outbox_completely
@@ -36,13 +36,14 @@ class OutboxReport(msgspec.Struct, frozen=True, kw_only=True):
     troubles: tuple[str, ...] = ()
 
 
-def read_outbox_report(plan: Plan, load: Callable[[], Celery]) -> OutboxReport | None:
+def read_outbox_report(system: System) -> OutboxReport | None:
     """Return the state of the outbox, or None if the plan has none. Raise `SendingError` if it is unreadable."""
+    plan = system.plan
     if plan.outbox_url is None:
         return None
     tasks, aside, ages_s, troubles = 0, 0, list[float](), list[str]()
     for url in plan.outbox_urls:
-        with closing(open_outbox(plan, url, load)) as outbox:
+        with closing(open_outbox(system, url)) as outbox:
             stats = outbox.stats()
             tasks, aside = tasks + stats.tasks, aside + stats.aside
             if stats.oldest_age_s is not None:
@@ -72,7 +73,7 @@ def flush_outbox(plan: Plan, app: Celery, *, aside: bool = False) -> int:
     sent = 0
     with audited_action(plan, "send", "outbox") as entry:
         for url in plan.outbox_urls:
-            with closing(open_outbox(plan, url, lambda: app)) as outbox:
+            with closing(open_outbox(System.loaded(plan, app), url)) as outbox:
                 if aside:
                     outbox.retry_quarantined()
                 sent += _flush_table(outbox, app)

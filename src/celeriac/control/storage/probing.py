@@ -9,7 +9,7 @@ from typing import Any
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.connections.sql import open_engine_if_database_exists
-from celeriac.control.broker import LoadApp, open_searchable_admin
+from celeriac.control.broker import open_searchable_admin
 from celeriac.control.storage.outbox import read_outbox_report
 from celeriac.control.storage.spool import read_spool_report
 from celeriac.coordination import LeaseTerm, open_coordination, tables_exist
@@ -21,6 +21,7 @@ from celeriac.plan.stores import Store, StoreName
 from celeriac.records import DeadLetterStore, LetterCount, LetterFilter
 from celeriac.records.database import has_current_schema
 from celeriac.redaction import redacted
+from celeriac.runtime import System
 from celeriac.schedule.leadership import beat_lease_name
 from celeriac.system.deadlines import start_call
 from celeriac.transports.registry import probe_broker
@@ -34,10 +35,10 @@ _SAMPLE_SIZE = 200
 
 
 def find_unavailable_stores(
-    plan: Plan, load: LoadApp, stores: Iterable[Store], timeout_s: float = 8.0
+    system: System, stores: Iterable[Store], timeout_s: float = 8.0
 ) -> dict[Store, str]:
     """Probe stores concurrently, and return why each unavailable one is so. A missing app is not an outage."""
-    probes = {store: start_call(partial(PROBES[store.name], plan, load), own_thread=True) for store in stores}
+    probes = {store: start_call(partial(PROBES[store.name], system), own_thread=True) for store in stores}
     late = wait(probes.values(), timeout_s).not_done
     reasons = {}
     for store, probe in probes.items():
@@ -68,12 +69,12 @@ def probe_plan_broker(plan: Plan) -> None:
         raise ConnectionError(reason)
 
 
-def probe_result_backend(plan: Plan, load: LoadApp) -> bool:
+def probe_result_backend(system: System) -> bool:
     """Read a result that does not exist. Return False if there is no backend, or its file has not been created."""
-    app: Any = load()
+    app: Any = system.app
     url = str(app.conf.result_backend or "")
     if url.startswith("sqlite:"):
-        with open_engine_if_database_exists(url.partition("?")[0], plan.folder) as engine:
+        with open_engine_if_database_exists(url.partition("?")[0], system.plan.folder) as engine:
             if engine is None:
                 return False
     elif not url or url.startswith("disabled"):
@@ -100,11 +101,12 @@ def read_beat_lease(plan: Plan) -> LeaseTerm | None:
         return store.current_lease(beat_lease_name(plan.name))
 
 
-def probe_payload_store(plan: Plan, load: LoadApp) -> None:
+def probe_payload_store(system: System) -> None:
     """List the store, and read what workers report. An unmounted directory looks unused, unless a task refers to it."""
+    plan = system.plan
     objects, is_used = open_objects(plan), False
     if next(objects.list(), None) is None:
-        with suppress(CeleriacError), PendingTasks(plan, load) as pending:
+        with suppress(CeleriacError), PendingTasks(system) as pending:
             is_used = any(
                 message.payload_reference for message in islice(pending.broker.messages(), _SAMPLE_SIZE)
             )
@@ -119,12 +121,12 @@ def probe_payload_store(plan: Plan, load: LoadApp) -> None:
                     raise OSError(report.value.decode())
 
 
-PROBES: dict[StoreName, Callable[[Plan, LoadApp], object]] = {
-    "broker": lambda plan, _: probe_plan_broker(plan),
+PROBES: dict[StoreName, Callable[[System], object]] = {
+    "broker": lambda system: probe_plan_broker(system.plan),
     "results": probe_result_backend,
-    "state": lambda plan, _: count_unresolved_letters(plan),
-    "coordination": lambda plan, _: read_beat_lease(plan),
+    "state": lambda system: count_unresolved_letters(system.plan),
+    "coordination": lambda system: read_beat_lease(system.plan),
     "outbox": read_outbox_report,
-    "spool": lambda plan, _: read_spool_report(plan),
+    "spool": lambda system: read_spool_report(system.plan),
     "payloads": probe_payload_store,
 }

@@ -15,6 +15,7 @@ from celeriac.control.policies.pausing import pause, resume
 from celeriac.errors import BrokerError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
+from celeriac.runtime import System
 from celeriac.transports.registry import load_driver
 from celeriac.transports.settings import management_url_of
 from celeriac.units import format_count
@@ -58,13 +59,13 @@ def rebuild_queue(
             return None
         with audited_action(plan, "rebuild", f"queue {queue}") as entry:
             was_paused = not is_resuming and queue in (read_paused_queues(plan) or {})
-            pause(plan, lambda: app, [f"queue:{queue}"])
+            pause(System.loaded(plan, app), [f"queue:{queue}"])
             try:
                 if rebuilder.is_outdated(connection, entity):
                     rebuilder.recreate(api, connection, entity, on_wait, on_progress)
             finally:
                 if not was_paused:
-                    resume(plan, lambda: app, [f"queue:{queue}"])
+                    resume(System.loaded(plan, app), [f"queue:{queue}"])
             moved = rebuilder.restore(connection, entity)
             entry.outcome = f"made anew, with {format_count(moved, 'task')}"
             return moved

@@ -8,8 +8,6 @@ from contextlib import closing
 from datetime import timedelta
 from functools import partial
 
-from celery import Celery
-
 from celeriac.coordination import LeaseTerm, open_coordination
 from celeriac.doctor.examination import run_rules
 from celeriac.doctor.muting import read_letter_groups
@@ -18,8 +16,8 @@ from celeriac.doctor.notifying.tracking import IncidentTracker
 from celeriac.doctor.rules import RULES
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
-from celeriac.plan import Plan
 from celeriac.records.incidents import IncidentRecord, IncidentStore, read_incidents
+from celeriac.runtime import System
 from celeriac.system.deadlines import call_with_timeout, start_call
 
 INTERVAL_S = 30.0
@@ -37,13 +35,12 @@ class Notifier:
     The arguments are those of `run_rules`.
     """
 
-    def __init__(
-        self, plan: Plan, load: Callable[[], Celery], problems: Sequence[CeleriacError] = ()
-    ) -> None:
+    def __init__(self, system: System, problems: Sequence[CeleriacError] = ()) -> None:
+        plan = system.plan
         self._plan = plan
-        self._examine = partial(run_rules, plan, load, problems, _RULES)
+        self._examine = partial(run_rules, system, problems, _RULES)
         self._addresses = addresses_of(plan)
-        self._tracker = IncidentTracker(plan, load)
+        self._tracker = IncidentTracker(system)
         self._saved: dict[str, IncidentRecord] = {}
         self._is_loaded = False
         self._coordination = open_coordination(plan.coordination, plan.folder)

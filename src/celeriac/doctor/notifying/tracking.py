@@ -2,10 +2,9 @@
 
 import secrets
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from celery import Celery
 from msgspec.structs import replace
 
 from celeriac.control.access.privacy import PrivacyRules
@@ -17,11 +16,11 @@ from celeriac.doctor.explaining.cards import card_of
 from celeriac.doctor.incidents import Incident, change_together, speak_for_peers
 from celeriac.doctor.muting import letter_group_key
 from celeriac.doctor.notifying.delivery import addresses_of
-from celeriac.plan import Plan
 from celeriac.plan.tables.tasks import Records
 from celeriac.records import FailureSummary
 from celeriac.records.incidents import DEAD_LETTERS, IncidentRecord, Notification
 from celeriac.redaction import sanitize_line
+from celeriac.runtime import System
 from celeriac.units import format_count, truncate
 
 #: How long an incident must be absent to end: normally, and if it has come back within `RECENT_S`.
@@ -55,12 +54,13 @@ class IncidentTracker:
         records: The open and the recent incidents, by id.
     """
 
-    def __init__(self, plan: Plan, load: Callable[[], Celery]) -> None:
+    def __init__(self, system: System) -> None:
         self.records: dict[str, IncidentRecord] = {}
-        self._plan = plan
+        self._plan = system.plan
         # Messages cannot be erased later, so they hide task data even if the plan shows it to viewers.
         self._privacy = PrivacyRules(
-            replace(plan, records=Records(arguments="none")), load, Actor("", may=frozenset())
+            system.with_plan(replace(system.plan, records=Records(arguments="none"))),
+            Actor("", may=frozenset()),
         )
         self._earlier_keys: deque[set[str]] = deque(maxlen=2)
         self._found_at: dict[str, float] = {}

@@ -2,13 +2,10 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Literal, NamedTuple
-
-lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
@@ -17,7 +14,7 @@ from celeriac.deadletters import DecodedCall, UnreadableTaskCall, decode_call
 from celeriac.doctor.finding import CallQuery
 from celeriac.doctor.release_checks.stored_calls import as_letter
 from celeriac.message.arguments import declared_signature
-from celeriac.plan import Plan
+from celeriac.runtime import System
 
 _MIN_TASKS = 50
 _DOMINANT = 0.7
@@ -52,9 +49,9 @@ def has_long_backlog(queue: QueueReport) -> bool:
     return is_old and queue.ready >= _MIN_TASKS and not queue.is_unread and queue.paused_at is None
 
 
-def find_flood(plan: Plan, load: Callable[[], Celery], queue: QueueReport) -> Flood | None:
+def find_flood(system: System, queue: QueueReport) -> Flood | None:
     """Return the share that dominates a queue, or None if there is none or the broker cannot be searched."""
-    backlog = read_backlog(plan, load, queue.name)
+    backlog = read_backlog(system, queue.name)
     if backlog.total < _MIN_TASKS or not backlog.tasks:
         return None
     task, least = backlog.tasks[0], _DOMINANT * backlog.total
@@ -68,7 +65,7 @@ def find_flood(plan: Plan, load: Callable[[], Celery], queue: QueueReport) -> Fl
     if backlog.keys and backlog.keys[0].count >= least:
         return flood("key", backlog.keys[0])
     if task.count >= least:
-        shared = _most_shared_parameter(plan, load, queue.name, task.name)
+        shared = _most_shared_parameter(system, queue.name, task.name)
         if shared is not None and shared.count >= least:
             return flood("parameter", shared)
     if backlog.tags and least <= backlog.tags[0].count < backlog.total:
@@ -76,14 +73,14 @@ def find_flood(plan: Plan, load: Callable[[], Celery], queue: QueueReport) -> Fl
     return flood("task", task) if least <= task.count < backlog.total else None
 
 
-def _most_shared_parameter(plan: Plan, load: Callable[[], Celery], queue: str, name: str) -> Share | None:
+def _most_shared_parameter(system: System, queue: str, name: str) -> Share | None:
     """Return the parameter that could be a task's `key`, with the number of calls that have its most frequent value."""
-    app = load()
+    app = system.app
     task = app.tasks.get(name)
     if task is None or (parameters := declared_signature(task)) is None:
         return None
     values: Counter[tuple[str, str | int]] = Counter()
-    with PendingTasks(plan, load) as pending:
+    with PendingTasks(system) as pending:
         for message in islice(pending.broker.messages(queue), SCAN_MAX):
             if message.headers["task"] == name:
                 with suppress(UnreadableTaskCall, TypeError):

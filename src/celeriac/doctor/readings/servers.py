@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -17,6 +17,7 @@ from celeriac.connections.sql import close_engine, open_connection, open_engine
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
 from celeriac.plan.stores import main_stores_of
+from celeriac.runtime import System
 from celeriac.transports.driver import transport_extensions_or_default
 lazy from celeriac.connections.redis import open_redis
 
@@ -97,14 +98,14 @@ def _read_postgres(url: str, plan: Plan) -> StoreServer:
     )
 
 
-def find_queues_with_mismatched_arguments(plan: Plan, load: Callable[[], Celery]) -> dict[str, str]:
+def find_queues_with_mismatched_arguments(system: System) -> dict[str, str]:
     """Return RabbitMQ's description of the mismatch for each queue whose arguments differ from the plan.
 
     Errors from the broker client propagate.
     """
-    if not capabilities_of(plan.broker).declares_bounds:
+    if not capabilities_of(system.plan.broker).declares_bounds:
         return {}
-    app: Any = load()
+    app: Any = system.app
     with app.connection_for_read() as connection:
         for queue in app.amqp.queues.values():
             with connection.channel() as channel, suppress(ChannelError):

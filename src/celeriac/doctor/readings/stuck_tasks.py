@@ -1,7 +1,7 @@
 """Detection of tasks that have been running for far longer than usual, and of the schedules that they hold up."""
 
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import closing, suppress
 from datetime import timedelta
 from functools import cache, partial
@@ -27,7 +27,7 @@ from celeriac.records import RunFilter
 from celeriac.records.database import has_current_schema
 from celeriac.records.stats import PERIODS, StatsStore
 from celeriac.records.tally import AttemptTotals
-from celeriac.runtime import effective_task_policy
+from celeriac.runtime import System, effective_task_policy
 from celeriac.system.progress_marks import ProgressReport
 
 #: No task counts as stuck before this, because a short stall has many harmless causes.
@@ -106,28 +106,24 @@ class HeldUpSchedule(NamedTuple):
     is_usual: bool
 
 
-def find_held_up_schedules(
-    plan: Plan, load: Callable[[], Celery], schedules: Iterable[ScheduleReport]
-) -> list[HeldUpSchedule]:
+def find_held_up_schedules(system: System, schedules: Iterable[ScheduleReport]) -> list[HeldUpSchedule]:
     """Return the schedules that one run has held up for several occurrences."""
     found = []
     for schedule in schedules:
         unfinished_s = time.time() - (schedule.sent_at or 0.0)
         if schedule.running and schedule.held_up >= MIN_HELD_UP and unfinished_s > MIN_STUCK_S:
-            with PendingTasks(plan, load) as pending:
+            with PendingTasks(system) as pending:
                 run = pending.find(schedule.running).task
-            usual = read_usual_run_time(plan, schedule.task)
+            usual = read_usual_run_time(system.plan, schedule.task)
             is_usual = usual is not None and unfinished_s <= usual.stuck_after_s
-            found.append(
-                HeldUpSchedule(schedule, run, is_usual or _is_progressing(plan, load, schedule.running))
-            )
+            found.append(HeldUpSchedule(schedule, run, is_usual or _is_progressing(system, schedule.running)))
     return found
 
 
-def _is_progressing(plan: Plan, load: Callable[[], Celery], task_id: str) -> bool:
+def _is_progressing(system: System, task_id: str) -> bool:
     with suppress(CoordinationError):
-        if (progress := read_checkpoints(plan, [task_id]).get(task_id)) is not None:
-            limit = effective_task_policy(plan, load(), progress.task).stall_after
+        if (progress := read_checkpoints(system.plan, [task_id]).get(task_id)) is not None:
+            limit = effective_task_policy(system.plan, system.app, progress.task).stall_after
             limit_s = _UNKNOWN_TASK_S if limit is None else limit.total_seconds()
             return seconds_without_checkpoint(progress, time.time()) <= limit_s
     return False
@@ -161,22 +157,22 @@ def usual_run_time(totals: AttemptTotals) -> UsualRunTime | None:
 
 
 def find_stuck_tasks(
-    plan: Plan, load: Callable[[], Celery], vitals: Mapping[str, Vitals], busy_workers: Collection[str]
+    system: System, vitals: Mapping[str, Vitals], busy_workers: Collection[str]
 ) -> list[StuckTask]:
     """Return the stuck tasks, the longest first.
 
     Args:
-        plan: The plan.
-        load: Returns its app.
+        system: The plan and its app.
         vitals: The reports of the workers.
         busy_workers: The workers that are running tasks. The history is searched for those that made no report.
     """
+    plan = system.plan
     usual_run_time_of = cache(partial(read_usual_run_time, plan))
 
     def overdue(runs: Iterable[tuple[str, LongRun]]) -> list[StuckTask]:
         suspects = []
         for worker, run in runs:
-            policy = effective_task_policy(plan, load(), run.task)
+            policy = effective_task_policy(plan, system.app, run.task)
             task = StuckTask(run, worker, None, stall_after=policy.stall_after, time_limit=policy.time_limit)
             if policy.stall_after is not None:
                 suspects.append(task)
@@ -184,7 +180,7 @@ def find_stuck_tasks(
                 report = vitals[worker].reports.get(run.task_id) if worker in vitals else None
                 task = task._replace(usual=usual_run_time_of(run.task), report=report)
                 # Without the time of its last report, the task is treated like one whose run time is unknown.
-                is_undated = report is None and task.is_overdue and _has_reported(load(), run.task_id)
+                is_undated = report is None and task.is_overdue and _has_reported(system.app, run.task_id)
                 suspects.append(task._replace(usual=None) if is_undated else task)
         clocks = {worker: report.at for worker, report in vitals.items()}
         return _drop_progressing_tasks(plan, [task for task in suspects if task.is_overdue], clocks)
@@ -197,11 +193,11 @@ def find_stuck_tasks(
     )
     stuck = sorted(reported, key=lambda task: -task.quiet_s)
     stuck[:_MAX_LOOKUPS] = [
-        task._replace(where=locate(inspect_running_task(load(), task.run.task_id, task.worker).stack))
+        task._replace(where=locate(inspect_running_task(system.app, task.run.task_id, task.worker).stack))
         for task in stuck[:_MAX_LOOKUPS]
     ]
     recorded = overdue(_recorded_runs(plan, set(busy_workers) - set(vitals)))[:_MAX_LOOKUPS]
-    return [*stuck, *(task for task in recorded if _is_running(plan, load, task.run.task_id))]
+    return [*stuck, *(task for task in recorded if _is_running(system, task.run.task_id))]
 
 
 def _has_reported(app: Celery, task_id: str) -> bool:
@@ -250,11 +246,15 @@ def _recorded_runs(plan: Plan, workers: Collection[str]) -> Iterator[tuple[str, 
             yield outcome.worker, LongRun(task, record.run.task_id, now - outcome.started_at)
 
 
-def _is_running(plan: Plan, load: Callable[[], Celery], task_id: str) -> bool:
+def _is_running(system: System, task_id: str) -> bool:
     """Confirm a recorded run, whose last event may have been lost."""
-    with PendingTasks(plan, load) as pending:
+    with PendingTasks(system) as pending:
         task = pending.find(task_id).task
     if task is not None:
         return task.state == "running"
-    on_worker = find_task_on_workers(plan, load(), task_id) if supports_remote_control(load()) else None
+    on_worker = (
+        find_task_on_workers(system.plan, system.app, task_id)
+        if supports_remote_control(system.app)
+        else None
+    )
     return on_worker is not None and on_worker.is_running

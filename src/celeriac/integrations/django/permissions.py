@@ -7,6 +7,7 @@ lazy from django.http import HttpRequest
 from celeriac.control.access.privacy import PrivacyRules
 from celeriac.control.acting import Actor, acting_as, audited_action
 from celeriac.integrations.django.project import project_app, project_plan
+from celeriac.runtime import System
 
 _VERBS = {"celeriac.replay_letter": ("replay", "edit"), "celeriac.discard_letter": ("discard",)}
 
@@ -28,4 +29,4 @@ def is_reveal_requested(request: HttpRequest, about: str) -> bool:
 
 def privacy_rules_for_user(user: Any) -> PrivacyRules:
     """Return the rules for which arguments and error messages this user may see."""
-    return PrivacyRules(project_plan(), project_app, actor_for_user(user))
+    return PrivacyRules(System(project_plan(), project_app), actor_for_user(user))

@@ -9,6 +9,7 @@ from celeriac.control.explaining.verdict import format_error
 from celeriac.control.history import History
 from celeriac.plan import Plan
 from celeriac.records import RunRecord
+from celeriac.runtime import System
 
 
 class QueueMessageCounts(NamedTuple):
@@ -61,7 +62,7 @@ class QueueAndTaskInspector:
         self._history.close()
 
     def _read_queue_counts(self) -> dict[str, QueueMessageCounts]:
-        reports = queue_reports_without_dead_letter_counts(self._plan)
+        reports = queue_reports_without_dead_letter_counts(System(self._plan))
         return {
             report.name: QueueMessageCounts(report.name, report.ready, report.unacked, report.consumers)
             for report in reports

@@ -20,7 +20,7 @@ from celeriac.onboarding.tutorial.roles import TaskCall, TutorialTasks
 from celeriac.onboarding.tutorial.screen import ContinuePrompt, NonInteractivePrompt, TutorialScreen
 from celeriac.plan import Plan, list_plan_processes
 from celeriac.plan.default_files import note_broker_of_workers
-from celeriac.runtime import runtime_of
+from celeriac.runtime import System, runtime_of
 lazy from celeriac.records import Letter
 
 #: How long a step waits for an expected outcome.
@@ -110,7 +110,7 @@ class TutorialSession:
     @cached_property
     def letters(self) -> DeadLetterService:
         """The dead letters of the project."""
-        return DeadLetterService(self.plan, lambda: self.app)
+        return DeadLetterService(System(self.plan, lambda: self.app))
 
     def unresolved_dead_letters_of_sent_tasks(self) -> list[Letter]:
         """Return the unresolved dead letters of the tasks that this session sent."""

@@ -4,7 +4,7 @@ Each relay claims the rows that no other holds. If one had claimed an account's 
 second could take the account's turn first. So a row waits while the table has an earlier row of the same sequence.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from celery import Celery
@@ -14,6 +14,7 @@ from celeriac.message.codec import UnreadableRecord, decode_record
 from celeriac.publish.draining import CallSequence, DecodedRecord, StoredMessageSender, sequence_of
 from celeriac.publish.outbox.store import Outbox
 from celeriac.publish.spool import SpoolRecord
+from celeriac.runtime import System
 
 #: Behind this many earlier rows, a row of any sequence waits. Rows that are waiting for an operator do not count.
 _MAX_EARLIER_ROWS = 1000
@@ -66,12 +67,10 @@ def warn_of_repeated_calls(outbox: Outbox, app: Celery, published: Sequence[Deco
             emit("tasks", "outbox.repeated", task=message.name, task_id=message.id)
 
 
-def find_quarantined_predecessor(
-    outbox: Outbox, load: Callable[[], Celery], record: SpoolRecord
-) -> str | None:
+def find_quarantined_predecessor(outbox: Outbox, system: System, record: SpoolRecord) -> str | None:
     """Return the id of the quarantined call for which a row's `ordered` key is waiting."""
     for earlier in outbox.iter_quarantined_rows(record.number):
-        app = load()
+        app = system.app
         sequence = _sequence_of(app, record)
         if sequence is None or not sequence.is_ordered:
             return None

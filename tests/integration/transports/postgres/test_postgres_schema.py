@@ -19,6 +19,7 @@ from celeriac.plan import Plan, check
 from celeriac.plan.postgres import parse_url
 from celeriac.records import AuditLog
 from celeriac.records.database import has_current_schema, upgrade_schema
+from celeriac.runtime import System
 from servers.pgbouncer_server import running_pgbouncer
 from servers.postgres_server import DISPOSABLE, running_postgres
 
@@ -72,7 +73,7 @@ def start_again(url):
 
 
 def diagnose(plan):
-    report = run_rules(plan, None, (), select_rules(["plan"]), within_s=60)
+    report = run_rules(System(plan), (), select_rules(["plan"]), within_s=60)
     assert report.unjudged == ()
     return [finding.code for finding in report.findings]
 

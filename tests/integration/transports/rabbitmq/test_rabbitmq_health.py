@@ -17,6 +17,7 @@ from celeriac.control import broker
 from celeriac.doctor import run_rules, select_rules
 from celeriac.errors import BrokerUnavailable
 from celeriac.plan import Plan, Queue
+from celeriac.runtime import System
 from celeriac.transports.rabbitmq.driver import RabbitMQDriver
 from celeriac.transports.settings import BrokerSettings
 
@@ -30,7 +31,9 @@ def url(rabbitmq_server):
 
 
 def findings(plan, rule):
-    examination = run_rules(plan, lambda: celeriac.create_app(plan), rules=select_rules([rule]), within_s=60)
+    examination = run_rules(
+        System(plan, lambda: celeriac.create_app(plan)), rules=select_rules([rule]), within_s=60
+    )
     assert examination.unjudged == ()
     return examination.findings
 
@@ -53,7 +56,7 @@ def test_doctor_reports_an_expiry_policy(rabbitmq_server, url, tmp_path, eventua
     plan = Plan(broker=url, broker_api=rabbitmq_server.api, queues=QUEUES, folder=tmp_path)
 
     def reported():
-        return run_rules(plan, celeriac.create_app, rules=select_rules(["queue-expires"])).findings
+        return run_rules(System(plan, celeriac.create_app), rules=select_rules(["queue-expires"])).findings
 
     (finding,) = eventually(reported, every=0.2)
     assert (finding.at, finding.level) == ("policy tidy", level)
@@ -99,7 +102,7 @@ def test_status_shows_the_other_queues_while_one_is_unavailable(url, tmp_path, m
     monkeypatch.setattr(Channel, "send_method", fail_for_jobs)
     plan = Plan(broker=url, queues=QUEUES, folder=tmp_path)
 
-    overview = broker.read_overview_of_available_queues(plan)
+    overview = broker.read_overview_of_available_queues(System(plan))
     assert [(queue.name, queue.ready) for queue in overview.queues] == [("thumbs", 0), ("celeriac.dead", 0)]
     assert [gap.error.code for gap in overview.census.gaps] == ["BROKER-649"]
     assert 'queue "jobs" does not respond' in overview.queues[0].unseen[0]

@@ -6,6 +6,7 @@ from kombu import Connection
 import celeriac
 from celeriac.doctor import run_rules, select_rules
 from celeriac.plan import Plan, Queue
+from celeriac.runtime import System
 from celeriac.transports.rabbitmq.clock import read_server_time
 
 QUEUES = {"jobs": Queue(), "old": Queue(type="classic"), "bounded": Queue(max_length=5)}
@@ -30,7 +31,7 @@ class VirtualHost:
 
     def findings(self):
         examination = run_rules(
-            self.plan, celeriac.create_app, rules=select_rules(["policy-discards"]), within_s=60
+            System(self.plan, celeriac.create_app), rules=select_rules(["policy-discards"]), within_s=60
         )
         assert examination.unjudged == ()
         return {
