@@ -11,7 +11,7 @@ from functools import lru_cache
 from struct import Struct, error
 from typing import Any, NamedTuple
 
-from amqp.basic_message import Message  # type: ignore[import-untyped]
+from amqp.basic_message import Message
 
 from celeriac.fast_paths.amqp_tables import (
     UnsupportedTableValue,
@@ -151,7 +151,7 @@ def encode_publish_frames(
     """
     body, properties = message.body, message.properties
     try:
-        if type(body) is str:
+        if type(body) is str:  # type: ignore[comparison-overlap]  # py-amqp documents only bytes.
             body = body.encode(properties.setdefault("content_encoding", "utf-8"))
         header = _encode_properties(properties)
     except ValueError, LookupError, OverflowError, TypeError, AttributeError:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, override
 
-from amqp import spec  # type: ignore[import-untyped]
-from amqp.exceptions import ChannelError, error_for_code  # type: ignore[import-untyped]
-from amqp.transport import TCPTransport  # type: ignore[import-untyped]
+from amqp import spec
+from amqp.exceptions import ChannelError, error_for_code
+from amqp.transport import TCPTransport
 from kombu.transport import pyamqp
 
 from celeriac.fast_paths.amqp_messages import (
@@ -35,6 +35,7 @@ _OVERDUE_READ_S = 0.05
 class BufferedTcpTransport(TCPTransport):
     """py-amqp's TCP transport with a read buffer, which receives all available data in one call."""
 
+    sock: socket.socket
     _read_buffer: bytes
     _received = b""
     _offset = 0
@@ -122,6 +123,7 @@ class Connection(pyamqp.Connection):
             unrelated frame restarts it.
     """
 
+    _transport: BufferedTcpTransport  # Only attributes that the TLS transport has too are used.
     is_blocked = False
     reply_timeout_s: float | None = None
     _requested_at: float | None = None

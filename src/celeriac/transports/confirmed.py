@@ -6,8 +6,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from amqp import Channel  # type: ignore[import-untyped]
-from amqp.exceptions import RecoverableConnectionError  # type: ignore[import-untyped]
+from amqp import Channel
+from amqp.exceptions import RecoverableConnectionError
 
 from celeriac.system import silence
 from celeriac.system.deadlines import size_allowance_s

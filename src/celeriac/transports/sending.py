@@ -16,7 +16,7 @@ from celeriac.system.deadlines import time_left_s
 FULL_QUEUE_TIMEOUT_S = 30.0
 
 
-class Unroutable(BrokerError, InconsistencyError):
+class Unroutable(BrokerError, InconsistencyError):  # type: ignore[misc]  # Both have a `code`.
     """No queue is bound for the message, so it was not sent."""
 
     sent_nothing = True

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, override
 from uuid import uuid4
 
-from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
+from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError
 
 from celeriac.internals.python import cached_property

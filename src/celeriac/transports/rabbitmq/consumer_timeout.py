@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any
 
-from amqp.exceptions import PreconditionFailed  # type: ignore[import-untyped]
+from amqp.exceptions import PreconditionFailed
 
 from celeriac.events import emit
 from celeriac.plan.brokers import RABBITMQ

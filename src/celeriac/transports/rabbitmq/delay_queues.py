@@ -19,8 +19,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from amqp import Channel, spec  # type: ignore[import-untyped]
-from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed  # type: ignore[import-untyped]
+from amqp import Channel, spec
+from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 from kombu.connection import Connection
 from kombu.transport.native_delayed_delivery import (
     CELERY_DELAYED_DELIVERY_EXCHANGE,

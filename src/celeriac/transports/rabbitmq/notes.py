@@ -7,8 +7,8 @@ an alarm. AMQP reveals the argument only in its refusal of a different one, so a
 from collections.abc import Sequence
 from typing import Any
 
-from amqp import Channel  # type: ignore[import-untyped]
-from amqp.exceptions import NotFound  # type: ignore[import-untyped]
+from amqp import Channel
+from amqp.exceptions import NotFound
 
 from celeriac.internals.python import cached_property
 from celeriac.transports.driver import NoteStore

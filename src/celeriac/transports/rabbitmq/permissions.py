@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from amqp import Channel  # type: ignore[import-untyped]
-from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed  # type: ignore[import-untyped]
+from amqp import Channel
+from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
 
 _INVALID_ARGUMENTS = {"x-message-ttl": -1}
 _UNUSED_KEY = "celeriac.permission-check"

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from amqp.exceptions import NotFound, PreconditionFailed  # type: ignore[import-untyped]
+from amqp.exceptions import NotFound, PreconditionFailed
 
 from celeriac.errors import BrokerError
 from celeriac.transports.confirmed import PartlyRejected, publish_and_await_confirms

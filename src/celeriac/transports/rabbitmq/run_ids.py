@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from amqp.exceptions import NotFound, RecoverableConnectionError  # type: ignore[import-untyped]
+from amqp.exceptions import NotFound, RecoverableConnectionError
 
 from celeriac.system.backoff import Backoff
 from celeriac.transports.driver import RUN_IDS_KEPT_S

@@ -7,14 +7,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from amqp.exceptions import (  # type: ignore[import-untyped]
+from amqp.exceptions import (
     ChannelError,
     NotFound,
     PreconditionFailed,
     RecoverableConnectionError,
     ResourceLocked,
 )
-from amqp.protocol import queue_declare_ok_t  # type: ignore[import-untyped]
+from amqp.protocol import queue_declare_ok_t
 
 from celeriac.events import emit
 from celeriac.internals.amqp import NonBlockingPassiveDeclare

@@ -11,14 +11,14 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, override
 
-from amqp.exceptions import (  # type: ignore[import-untyped]
+from amqp.exceptions import (
     AccessRefused,
     ChannelError,
     FrameSyntaxError,
     NotAllowed,
     RecoverableConnectionError,
 )
-from amqp.method_framing import frame_handler  # type: ignore[import-untyped]
+from amqp.method_framing import frame_handler
 from kombu.exceptions import OperationalError
 
 from celeriac.errors import BrokerUnavailable
