@@ -29,11 +29,11 @@ from celeriac.deadletters.gaps import INCOMPLETE, missing_result_placeholder
 from celeriac.deadletters.publisher import dead_letter_queue
 from celeriac.errors import TaskError
 from celeriac.events import emit
+from celeriac.flow import flow_of
 from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.pending import UnsupportedOperation
 from celeriac.plan import Plan
-from celeriac.runtime import runtime_of
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.transports.admin import BrokerAdmin
 from celeriac.transports.generic import inspection_unsupported_error
@@ -270,7 +270,7 @@ class TaskLocator:
             return True
         if self.is_queued(chord) or any(self._ids_in_broker.intersection(part.ids) for part in missing):
             return True
-        flow = runtime_of(self._app).flow
+        flow = flow_of(self._app)
         if flow is not None and any(
             flow.is_task_blocked(task_id) for part in missing for task_id in part.ids
         ):

@@ -19,12 +19,12 @@ from celery.worker import state
 
 from celeriac.events import emit
 from celeriac.executors.interruptible import GreenPoolProxy, can_interrupt
+from celeriac.flow import flow_of
 from celeriac.flow.permits.held_permits import HeldPermit
 from celeriac.flow.permits.leases import validity_s
 from celeriac.internals.configuration import is_set
 from celeriac.internals.worker import snapshot_request_set
 from celeriac.plan.executors import executor_of_pool_class
-from celeriac.runtime import flow_of
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.stages import policy_of

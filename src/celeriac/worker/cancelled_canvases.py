@@ -14,11 +14,11 @@ from celery import Celery
 from celery.worker import state
 from celery.worker.control import Panel
 
+from celeriac.flow import flow_of
 from celeriac.flow.interventions.revocations import has_stored_revocation, is_revoked_since, marker_of
 from celeriac.message import TaskMessage, attempt
 from celeriac.message.canvas import canvas_ids_of_task, upcoming_task_ids
 from celeriac.plan.brokers import connection_capabilities
-from celeriac.runtime import flow_of
 from celeriac.worker.late_revokes import sparing_newer_calls
 
 #: The field of the revoke command that names canvases, and that of the reply, which has their tasks on the worker.

@@ -7,11 +7,11 @@ from typing import Any
 
 lazy from celery import Celery
 
+from celeriac.flow import flow_of
 from celeriac.flow.senders.booking import MIN_BOOKED
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
 from celeriac.message.wire import MessageFilter
-from celeriac.runtime import flow_of
 from celeriac.worker.delayed import with_new_eta
 
 #: Keeps woken tasks in order on a broker that stores due times in milliseconds.

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import celeriac
-from celeriac.runtime import flow_of
+from celeriac.flow import flow_of
 from servers.redis_server import running_redis
 from support.project import Project
 from support.waiting import eventually

@@ -8,10 +8,10 @@ import pytest
 
 from celeriac import create_app
 from celeriac.app.services.retention import chores_of
+from celeriac.flow import flow_of
 from celeriac.plan import Plan
 from celeriac.records.run import Description, Run, RunEvent
 from celeriac.records.runs import RunStore
-from celeriac.runtime import flow_of
 from celeriac.system.clock import Clock
 from celeriac.system.janitor import Chore, Janitor
 from celeriac.system.loops import BackgroundLoop

@@ -9,8 +9,9 @@ from celery import Celery, bootsteps
 from celeriac.backends.chords import ChordBackend
 from celeriac.backends.sql import SqlBackend
 from celeriac.connections import SQL_SCHEMES
+from celeriac.flow import flow_of
 from celeriac.payloads import payload_store_of
-from celeriac.runtime import flow_of, start_checks_of
+from celeriac.runtime import start_checks_of
 from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
 lazy from celeriac.app.services.payload_sweeper import PayloadSweeper

@@ -14,11 +14,11 @@ lazy from celery import Celery
 from celeriac.backends.base import ResultBackend
 from celeriac.backends.order import MAX_COUNT, ResultWriteDecision, writing_attempt
 from celeriac.errors import CeleriacError
+from celeriac.flow import flow_of
 from celeriac.flow.interventions.revocations import read_ending
 from celeriac.message import wire
 from celeriac.message.task import epoch_seconds
 from celeriac.records import Letter
-from celeriac.runtime import flow_of
 from celeriac.steps.journals.claiming import DeliveredCall, find_journal
 from celeriac.steps.journals.documents import JournalStore
 

@@ -9,9 +9,9 @@ from celery import bootsteps
 from celeriac.coordination.permits import RESEND_AFTER
 from celeriac.errors import CeleriacError
 from celeriac.events import emit
+from celeriac.flow import flow_of
 from celeriac.flow.activity import WorkerActivity
 from celeriac.flow.control import get_flow_control
-from celeriac.runtime import runtime_of
 from celeriac.system.loops import BackgroundLoop
 
 _INTERVAL_S = 1.0
@@ -41,7 +41,7 @@ class SweepStep(bootsteps.StartStopStep):
     @override
     def start(self, worker: Any) -> None:
         """Start sweeping."""
-        flow = runtime_of(self._app).flow
+        flow = flow_of(self._app)
         if flow is None:
             return
         if (wait := flow.batches.shortest_batch_wait()) is not None:

@@ -17,6 +17,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 
 from celeriac.errors import CoordinationError, FlowError
 from celeriac.events import emit
+from celeriac.flow.blocked.sweeper import BlockedTaskSweeper
 from celeriac.flow.context import FlowContext
 from celeriac.flow.limit_keys import derive_limit_keys, separate_keys
 from celeriac.flow.merging.claims import DuplicateCallDecision, StoredDuplicate
@@ -25,6 +26,7 @@ from celeriac.flow.merging.workflow_steps import continues_workflow
 from celeriac.flow.messages import (
     assign_own_ticket,
     has_foreign_ticket,
+    has_own_ticket,
     needs_place,
     permit_ticket_of_task_id,
 )
@@ -43,13 +45,13 @@ from celeriac.flow.waits.dependencies import TaskDependencyTracker
 from celeriac.message import TaskMessage
 from celeriac.message.pickled import is_marked_as_pickled
 from celeriac.plan import Policy
-from celeriac.publish.admission import CallMerged, HeldCall, Publication
+from celeriac.publish.admission import Admission, CallMerged, HeldCall, Publication
 from celeriac.publish.send import Send
 from celeriac.system.deadlines import allow_for_size
 
 
-class FlowAdmission:
-    """Applies an app's flow control to the messages that its publishers send. See `publish.admission.Admission`."""
+class FlowAdmission(Admission):
+    """Applies an app's flow control to the messages that its publishers send."""
 
     def __init__(
         self,
@@ -58,19 +60,21 @@ class FlowAdmission:
         dependencies: TaskDependencyTracker,
         unique: UniqueTaskCoordinator,
         releaser: PermitReleaser,
+        sweeper: BlockedTaskSweeper,
     ) -> None:
         self._context = context
         self._dispatcher = dispatcher
         self._dependencies = dependencies
         self._unique = unique
         self._releaser = releaser
+        self._sweeper = sweeper
         self._requests = requests = StoreRequests(context)
         self._bounds = bounds = QueueBounds(context, requests)
         booker = StartBooker(context, TaskLimitResolver(context), requests)
         self._router = MessageRouter(context, dispatcher, dependencies, releaser, requests, bounds, booker)
         self.places = LinePlaces(context, dispatcher, requests)
-        self.named_calls = NamedCallKeys(context, requests, self.places)
-        self.chosen_ids = ChosenIds(context, dependencies, requests)
+        self.named_calls: NamedCallKeys = NamedCallKeys(context, requests, self.places)
+        self.chosen_ids: ChosenIds = ChosenIds(context, dependencies, requests)
         self.bounded_queues = bounds.queues
         self._staged_keys = StagedKeys(context)
 
@@ -168,6 +172,27 @@ class FlowAdmission:
         )
         refusal.sent_nothing = True
         raise refusal
+
+    def needs_newer_plan(self, message: TaskMessage) -> bool:
+        """Return whether a staged call belongs to a new `ordered` task that this process does not know.
+
+        Raises:
+            CoordinationError: If the store is unavailable.
+        """
+        is_unplaced = message.key is not None and not (message.reserved or message.is_repeat)
+        if not (is_unplaced and has_own_ticket(message)):
+            return False
+        if self._context.policy_for_call(message).ordered:
+            return False
+        return self._sweeper.is_new_ordered_task(message.name, message.position_us / 1e6)
+
+    def policy_for_call(self, message: TaskMessage) -> Policy:
+        """Return the policy that applies to a message."""
+        return self._context.policy_for_call(message)
+
+    def report_staged(self, payload: bytes) -> bool:
+        """See `EventReporter.report_staged`."""
+        return self._dispatcher.events.report_staged(payload)
 
     def note_committed(self, messages: Sequence[TaskMessage]) -> None:
         """Give the unclaimed calls among staged messages a time by which their transactions had committed."""

@@ -12,11 +12,11 @@ from typing import Any, Self, cast
 from celery import Celery, current_app
 
 from celeriac.errors import AppError
+from celeriac.flow import flow_of
 from celeriac.flow.control import FlowControl
 from celeriac.internals.celery import current_task
 from celeriac.message.received import running_message
 from celeriac.plan import Breaker
-from celeriac.runtime import flow_of
 
 _DEFAULTS = Breaker(name="")
 #: The blocks that the current thread or coroutine has entered, with the innermost last.
