@@ -2,8 +2,9 @@
 
 Celery calls an unbound errback with several parameters as a plain function, so that it can pass the request, the
 exception and the traceback. It does so even for `refund.si(account, amount)`, which receives none of them. That call
-would have no limit, no retry and no dead letter, so it is sent instead, and left to Celery only if that is impossible.
+would have no limit, no retry and no dead letter, so it is sent instead, and called only if that is impossible.
 An errback that does receive them is called as a function, and becomes a task if it fails (`failed_handlers`).
+Whatever could be neither sent nor called waits for the end of an outage, or becomes a dead letter (`unsent_errbacks`).
 
 Celery's function calls run one after another. To keep that order, each errback that is sent in place of one waits for
 the end of the previous one. The wait is limited, because that one may be paused or retried for days.
@@ -13,7 +14,6 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from copy import copy
 from functools import partial
 from typing import Any, cast
 
@@ -40,11 +40,12 @@ from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
 from celeriac.system.retry_queue import RetryQueue
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 lazy from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
+lazy from celeriac.tasks.unsent_errbacks import publish_unsent_errback
 
 __dir__ = loaded_names(globals())
 
 #: Calls the errbacks of a request, as Celery does. It takes the request, the exception and the traceback.
-type CallErrbacks = Callable[[Any, BaseException, Any], None]
+type CallErrbacks = Callable[[object, BaseException, object], None]
 #: A plain function call ignores these keys of a policy. The others describe a message, which it does not have.
 _LIMIT_KEYS = ("breaker", "rate", "rates", "concurrency", "limit", "unique", "debounce", "batch")
 #: How long an errback waits for each one that precedes it.
@@ -59,16 +60,13 @@ def apply_policies_to_errbacks(app: Celery) -> None:
     wrap_errback_calls(app, _call_errbacks)
 
 
-def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseException, trace: Any) -> None:
+def _call_errbacks(
+    app: Celery, stock: CallErrbacks, request: object, error: BaseException, trace: object
+) -> None:
     # An application may pass an object whose errbacks cannot be replaced.
     if not isinstance(request, Context):
         stock(request, error, trace)
         return
-
-    def leave_to_celery(errbacks: list[Signature]) -> None:
-        others: Any = copy(request)
-        others.errbacks = errbacks
-        stock(others, error, trace)
 
     handlers, tasks = [], []
     for errback in _errbacks_of(app, request):
@@ -85,75 +83,109 @@ def _call_errbacks(app: Celery, stock: CallErrbacks, request: Any, error: BaseEx
         for handler in handlers:
             _call_handler(app, handler, request, error, trace)
     finally:
-        leave_to_celery(_send_in_order(app, tasks, request))
+        _send_in_order(app, tasks, request)
 
 
 def _call_handler(
-    app: Celery, handler: Signature, request: Context, error: BaseException, trace: Any
+    app: Celery, handler: Signature, request: Context, error: BaseException, trace: object
 ) -> None:
     """Call an errback as a function. If it raises, send it as a task, which is retried or becomes a dead letter."""
+    failure = _call_as_function(handler, request, request, error, trace)
+    if failure is None or _is_eager(request) or app.conf.task_always_eager:
+        return
+    message = _message_of(handler)
+    message.errback = f"{message.errback}{FAILED_SUFFIX}"
+    encode = partial(encode_call, app, handler.id, request, error, trace, failure)
+    _Sending(handler, request, encode, argsrepr="(request, exc, traceback)").start()
+
+
+def _call_as_function(errback: Signature, request: Context, *args: object) -> Exception | None:
+    """Call an errback in this process. Log its error, and return that."""
     try:
-        handler(request, error, trace)
+        errback(*args)
     except Exception as failure:
         if is_encrypted_request(request):
             # The traceback would begin with the error of the encrypted task.
-            _CELERY_LOGGER.error("Errback %r raised %s", handler.name, hide_error(failure))  # noqa: TRY400
+            _CELERY_LOGGER.error("Errback %r raised %s", errback.name, hide_error(failure))  # noqa: TRY400
         else:
-            _CELERY_LOGGER.exception("Errback %r raised an exception", handler.name)
-        delivery: dict[str, Any] = request.delivery_info or {}
-        if not (delivery.get("is_eager") or app.conf.task_always_eager):
-            _send_failed_call(
-                handler, request, partial(encode_call, app, handler.id, request, error, trace, failure)
-            )
+            _CELERY_LOGGER.exception("Errback %r raised an exception", errback.name)
+        return failure
+    return None
 
 
-def _send_failed_call(handler: Signature, request: Context, encode: Callable[[], Args]) -> None:
-    message = _message_of(handler)
-    message.errback = f"{message.errback}{FAILED_SUFFIX}"
-    _send(handler, request, encode, argsrepr="(request, exc, traceback)")
+class _Sending:
+    """Sends one errback as a task.
 
-
-def _send(
-    errback: Signature, request: Context, args: Callable[[], Args], **options: Any
-) -> AsyncResult | None:
-    """Send an errback as a task, and return its result, or None if it cannot be sent.
-
-    A worker's main process, which sends those of a killed task, cannot wait for the end of an outage. It repeats the
-    send in the background.
+    The sender may be unable to wait for the end of an outage, like a worker's main process, which sends the errbacks of
+    a killed task. So the send is repeated in the background.
     """
-    app = errback.app
-    options |= {"parent_id": request.id, "root_id": request.root_id or request.id, "add_to_parent": False}
-    # It may carry an encrypted task's data, and a worker's main process has no current task to show that.
-    guard = message_guard_of(app) if is_encrypted_request(request) else None
-    keys = {guard.key_ring.newest} if guard and guard.has_keys else USED_KEYS.get()
 
-    def send() -> AsyncResult:
-        with USED_KEYS.set(keys):
-            return cast("AsyncResult", errback.apply_async(args(), **options))
+    def __init__(
+        self, errback: Signature, request: Context, args: Callable[[], Args], **options: object
+    ) -> None:
+        self._app: Celery = errback.app
+        self._errback = errback
+        self._request = request
+        self._args = args
+        self._lineage = {"parent_id": request.id, "root_id": request.root_id or request.id}
+        self._options = options | self._lineage | {"add_to_parent": False}
+        # It may carry an encrypted task's data, and a worker's main process has no current task to show that.
+        guard = message_guard_of(self._app) if is_encrypted_request(request) else None
+        self._keys = {guard.key_ring.newest} if guard and guard.has_keys else USED_KEYS.get()
 
-    def send_again() -> bool:
-        with suppress(*_OUTAGES):
-            send()
-            return True
-        return False
+    def start(self) -> AsyncResult | None:
+        """Return the errback's result, or None if it has ended here."""
+        try:
+            return self._send()
+        except Reject:
+            raise  # The worker is stopping, and requeues the failed task.
+        except Exception as error:
+            return self._handle_refusal(error)
 
-    try:
-        if _is_function_call(app, errback) and not _has_worker(app, errback):
-            options["queue"] = _own_queue(app, request)
+    def _handle_refusal(self, error: Exception) -> AsyncResult | None:
+        errback = self._errback
+        fields = {"task": errback.task, "task_id": self._request.id, "error": repr(error)}
+        is_outage = isinstance(error, _OUTAGES)
+        # Any other process may exit before the outage has ended.
+        can_wait = is_outage and self._app.loader.worker_initialized
+        if not can_wait and errback.immutable and _is_function_call(self._app, errback):
+            emit("tasks", "task.errback_unsent", **fields)
+            if _call_as_function(errback, self._request) is None:
+                return None
+        if not is_outage and self._try_to_publish_letter(error):
+            return None
+        emit("tasks", "task.errback_waiting", **fields)
+        result: AsyncResult = errback.freeze()
+        _unsent.add(self._send_again)
+        return result
+
+    def _send(self) -> AsyncResult:
+        errback = self._errback
+        if _is_function_call(self._app, errback) and not _has_worker(self._app, errback):
+            self._options["queue"] = _own_queue(self._app, self._request)
             fix = "route it to a queue that a pool of the plan consumes"
             called_as = "an errback whose queue has no worker"
             warn_of_unapplied_policy(cast("BoundTask", errback.type), ["queue"], called_as=called_as, fix=fix)
-        return send()
-    except Reject:
-        raise  # The worker is stopping, and requeues the failed task.
-    except Exception as error:
-        if isinstance(error, _OUTAGES) and app.loader.worker_initialized:
-            emit("tasks", "task.errback_waiting", task=errback.task, task_id=request.id, error=repr(error))
-            result: AsyncResult = errback.freeze()
-            _unsent.add(send_again)
-            return result
-        emit("tasks", "task.errback_unsent", task=errback.task, task_id=request.id, error=repr(error))
-        return None
+        with USED_KEYS.set(self._keys):
+            return cast("AsyncResult", errback.apply_async(self._args(), **self._options))
+
+    def _send_again(self) -> bool:
+        try:
+            self._send()
+        except _OUTAGES:
+            return False
+        except Exception as error:
+            return self._try_to_publish_letter(error)
+        return True
+
+    def _try_to_publish_letter(self, error: Exception) -> bool:
+        queue = _own_queue(self._app, self._request)
+        with suppress(Exception):  # Its route may be what has kept it from being sent.
+            queue = _routed_queue(self._app, self._errback)
+        with USED_KEYS.set(self._keys), suppress(*_OUTAGES):
+            publish_unsent_errback(self._errback, self._args(), error, queue=queue, **self._lineage)
+            return True
+        return False
 
 
 def _errbacks_of(app: Celery, request: Any) -> list[Signature]:
@@ -180,31 +212,26 @@ def _message_of(signature: Any) -> TaskMessage:
     return TaskMessage(headers=options["headers"])
 
 
-def _send_in_order(app: Celery, errbacks: list[Signature], request: Any) -> list[Signature]:
-    """Send errbacks, and return those that could not be sent."""
-    unsent = []
+def _send_in_order(app: Celery, errbacks: list[Signature], request: Context) -> None:
     sent: list[AsyncResult] = []
     sequence: list[AsyncResult] = []
     for errback in errbacks:
         is_in_sequence = _is_function_call(app, errback)
         result = _send_after(errback, request, sequence if is_in_sequence else [])
-        if result is None:
-            unsent.append(errback)
-        elif not isinstance(result, EagerResult):
-            # A duplicate that was dropped has an eager result, and no end to wait for.
+        # A duplicate that was dropped has an eager result, and no end to wait for.
+        if result is not None and not isinstance(result, EagerResult):
             sent.append(result)
             if is_in_sequence:
                 sequence.append(result)
     if sent and (parent := app.current_worker_task):
         # Celery sends errbacks as a group, which callers find in the `children` of a failed chord's result.
         parent.add_trail(app.GroupResult(uuid(), sent))
-    return unsent
 
 
-def _send_after(errback: Signature, request: Any, earlier: list[AsyncResult]) -> AsyncResult | None:
-    """Send an errback as a task, to run after the `earlier` ones. Return its result, or None if that has not worked."""
+def _send_after(errback: Signature, request: Context, earlier: list[AsyncResult]) -> AsyncResult | None:
+    """Send an errback as a task, to run after the `earlier` ones. Return its result, or None if it has ended here."""
     args = () if errback.immutable else (request.id,)
-    if (request.delivery_info or {}).get("is_eager"):
+    if _is_eager(request):
         root_id = request.root_id or request.id
         return cast("AsyncResult", errback.apply(args, parent_id=request.id, root_id=root_id))
     options = {}
@@ -213,7 +240,12 @@ def _send_after(errback: Signature, request: Any, earlier: list[AsyncResult]) ->
         message.runs_after_failure = True
         message.until = time.time() + len(earlier) * _TURN_S
         options["after"] = earlier[-1]
-    return _send(errback, request, lambda: args, **options)
+    return _Sending(errback, request, lambda: args, **options).start()
+
+
+def _is_eager(request: Context) -> bool:
+    delivery: dict[str, object] = request.delivery_info or {}
+    return bool(delivery.get("is_eager"))
 
 
 def _is_function_call(app: Celery, errback: Signature) -> bool:
@@ -226,17 +258,22 @@ def _has_worker(app: Celery, errback: Signature) -> bool:
     for pool in runtime_of(app).plan.pools.values():
         if pool.replica_range.max > 0:
             consumed.update(pool.queues)
-    task = errback.type
-    options = {"queue": getattr(task, "queue", None), **errback.options}
-    route = app.amqp.router.route(options, task.name, errback.args, errback.kwargs, task)
+    return _routed_queue(app, errback) in consumed
+
+
+def _routed_queue(app: Celery, errback: Signature) -> str:
+    first = first_tasks_of_canvas(errback)[0]
+    task = app.tasks.get(first.task)
+    options = {"queue": getattr(task, "queue", None), **first.options}
+    route = app.amqp.router.route(options, first.task, first.args, first.kwargs, task)
     # A route may set only a priority, for example.
     queue = route.get("queue") or app.amqp.default_queue
-    return queue.name in consumed
+    return str(queue.name)
 
 
 def _own_queue(app: Celery, request: Context) -> str:
     """Return a queue of this worker, which is where Celery would call an errback. It prefers that of the request."""
     consumed = list(app.amqp.queues.consume_from)
-    delivery: dict[str, Any] = request.delivery_info or {}
+    delivery: dict[str, object] = request.delivery_info or {}
     source = delivery.get("routing_key")
     return str(source if source in consumed else consumed[0])
