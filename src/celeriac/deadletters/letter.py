@@ -9,6 +9,7 @@ from uuid import UUID, uuid4, uuid5
 lazy from kombu.message import Message
 
 from celeriac.message import TaskMessage, wire
+from celeriac.message.codec import republishable
 from celeriac.records import Letter, escape_for_storage
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.units import truncate, valid_timestamp
@@ -120,6 +121,16 @@ def parse_json_or_none(body: bytes) -> Any:
         return json.loads(body)
     except ValueError, RecursionError:
         return None
+
+
+def copy_to_queue(message: Message, queue: str) -> TaskMessage:
+    """Return a received message in the form in which it can be published to a queue."""
+    # kombu has decompressed the body, unless that failed.
+    compression = None if message.errors else message.headers.get("compression")
+    content = message.content_type, message.content_encoding
+    return republishable(
+        body_bytes(message.body), queue, message.headers, message.properties or {}, *content, compression
+    )
 
 
 def body_bytes(body: object) -> bytes:
