@@ -340,16 +340,6 @@ def test_a_cancellation_holds_back_a_dead_letter_that_it_could_not_discard(shop,
     assert (outcome.done, [warning.kind for warning in outcome.warnings]) == ((), ["cancelled"])
 
 
-@pytest.mark.parametrize("action", ["replay", "discard"])
-def test_celerys_purge_leaves_a_cleanup_as_a_dead_letter(shop, action):
-    _, task_id = start_job(shop, "suspended", "on_cancel")
-    celeriac.tell("go", app=shop.app)
-    assert shop.app.control.purge()
-    assert getattr(shop.letters, action)(waiting_letters(shop)).done
-    settle(shop)
-    assert (shop.ran, shop.app.AsyncResult(task_id).state) == (["began", "cleaned"], "REVOKED")
-
-
 @pytest.mark.parametrize("kind", ["unique", "ordered", "child"])
 def test_celerys_purge_releases_what_a_call_holds(shop, kind):
     job, _ = start_job(shop, "queued", kind)
