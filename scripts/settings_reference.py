@@ -48,7 +48,8 @@ _FROM_THE_PLAN = """
 | `worker_consumer` | the consumer that dead-letters invalid messages |
 | `worker_send_task_events` | `True` if the plan has `[records]`, because task history is built from events |
 
-The `queue` and `priority` of the policies apply to a task that neither `task_routes` nor its own `queue` option routes.
+The `queue` and `priority` of the policies apply to a task that `task_routes` does not route.
+Only its exact entry beats its own `queue` option.
 `celeriac check` warns of each value in the plan that the app overrides. If the app replaces `beat_schedule` or
 `include` after the plan was applied, `check` fails, and workers and `celeriac beat` refuse to start.
 

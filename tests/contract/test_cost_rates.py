@@ -20,8 +20,8 @@ from celeriac.control.explaining.why import explain
 from celeriac.control.policies.limits import read_limit_usage_reports
 from celeriac.coordination.clock import StoreClock
 from celeriac.errors import CeleriacError, FlowError, WrongCall
+from celeriac.flow.throttling.accounts import Applicant, RateAccount, SharedAccount
 from celeriac.flow.throttling.charges import Charge
-from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger
 from celeriac.plan import SharedLimit
 from celeriac.units import parse_rate
 
@@ -61,15 +61,15 @@ def work_after(monkeypatch):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_overload_exceeds_no_window_and_starves_no_expensive_call(seed):
-    dice, ledger, starts = random.Random(seed), Ledger(), []
+    dice, account, starts = random.Random(seed), RateAccount(), []
     rates = {"requests": parse_rate("20/m"), "tokens": parse_rate("1000/m")}
     costs = [dice.choice((900, 1000)) if number % 20 == 5 else dice.randint(0, 90) for number in range(100)]
     due = [(1000.0 + 2 * number, number) for number in range(100)]
     while due:
         now, number = heapq.heappop(due)
-        ledger.expire(now)
+        account.expire(now)
         task = Applicant(str(number), (1000 + 2 * number) * 10**6, {"tokens": costs[number]})
-        if wait_s := ledger.request(rates, task, now, math.inf):
+        if wait_s := account.request(rates, task, now, math.inf):
             heapq.heappush(due, (now + wait_s + dice.random(), number))
         else:
             starts.append((now, number))
@@ -83,19 +83,19 @@ def test_overload_exceeds_no_window_and_starves_no_expensive_call(seed):
 
 
 def test_calls_with_the_same_place_do_not_wait_for_each_other():
-    ledger = Ledger()
+    account = RateAccount()
     rates = {"tokens": parse_rate("10/s")}
     waiting = [Applicant(ticket, 1, {"tokens": 8}) for ticket in "cba"]
     for now in (1000, 1002, 1004):
-        ledger.expire(now)
-        still_waiting = [task for task in waiting if ledger.request(rates, task, now, math.inf)]
+        account.expire(now)
+        still_waiting = [task for task in waiting if account.request(rates, task, now, math.inf)]
         assert len(still_waiting) == len(waiting) - 1
         waiting = still_waiting
 
 
 def test_concurrent_charges_do_not_exceed_the_rate(coordination):
-    ledger = SharedLedger(coordination, "model", {"tokens": "100/h"})
-    charges = [Charge(ledger, Applicant(str(number), 1, {"tokens": 9})) for number in range(24)]
+    account = SharedAccount(coordination, "model", {"tokens": "100/h"})
+    charges = [Charge(account, Applicant(str(number), 1, {"tokens": 9})) for number in range(24)]
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(lambda charge: charge.request(0), charges)).count(timedelta()) == 11
 

@@ -72,7 +72,7 @@ def run_command(port: int) -> None:
         with suppress(EOFError):
             while True:
                 request, seconds = link.recv()
-                while forks._process.gate.iteration_starts:
+                while forks._process.barrier.iteration_starts:
                     time.sleep(0.005)
                 if request == "jump":
                     ahead_s += seconds

@@ -36,7 +36,9 @@ lazy from celeriac.tasks.former_names import former_names_of, validate_former_na
 
 
 @click.command()
-@click.option("--no-app", is_flag=True, help="Do not import the app, and skip the checks of task names.")
+@click.option(
+    "--no-app", is_flag=True, help="Do not import the app or check task names, and contact no server."
+)
 @click.option(
     "--pending", is_flag=True, help="Also check that this code can run the tasks that are already stored."
 )

@@ -97,7 +97,7 @@ def test_waiting_fork_does_not_deadlock_threads_that_depend_on_each_other(run):
         def outer():
             with forks.no_fork:
                 entered.set()
-                while not forks._process.gate.forking:
+                while not forks._process.barrier.forking:
                     time.sleep(0.01)
                 threading.Thread(target=inner).start()
                 finished.wait()
@@ -143,7 +143,7 @@ def test_looking_for_imports_survives_finalizers_that_release_the_gil(run):
         Garbage()
         gc.set_threshold(10)
         for _ in range(200):
-            assert forks._process.gate.can_fork(time.monotonic()) and gc.isenabled()
+            assert forks._process.barrier.can_fork(time.monotonic()) and gc.isenabled()
         os._exit(0)
     """)
 

@@ -16,7 +16,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.flow.merging.claims import claim_document_key, decode_claim, newest_call_key
 from celeriac.flow.merging.dead_calls import dead_calls_key
 from celeriac.flow.rules import TaskLimitResolver
-from celeriac.flow.throttling.ledger import SharedLedger
+from celeriac.flow.throttling.accounts import SharedAccount
 from celeriac.flow.waits.dependencies import TaskDependencyTracker, child_report_key
 from celeriac.flow.waits.mailboxes import Mailboxes
 from celeriac.records.audit import without_key
@@ -91,7 +91,7 @@ def erase_rates(context: FlowContext, app: Celery, targets: Targets) -> None:
         if policy.key and (own := limits.task_rate_limit(policy, task, key)):
             rates.append(own)
         for rate in rates:
-            if isinstance(rate, SharedLedger):
+            if isinstance(rate, SharedAccount):
                 update_document(context.store, rate.name, lambda stored: stored, AT_ONCE)
             else:
                 for callers in in_chunks(targets.erasable()) or [()]:

@@ -11,7 +11,7 @@ from celeriac.coordination import open_coordination, tables_exist
 from celeriac.errors import CeleriacError
 from celeriac.flow import FlowControl
 from celeriac.flow.merging.batches import find_batch_id_of_call
-from celeriac.flow.throttling.ledger import SharedLedger
+from celeriac.flow.throttling.accounts import SharedAccount
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
@@ -59,7 +59,7 @@ def find_rate_limit_reservation(plan: Plan, app: Celery, task: PendingTask) -> R
 
 
 def _reservation_in_limit(
-    task: PendingTask, rate: SharedRateLimiter | SharedLedger | None
+    task: PendingTask, rate: SharedRateLimiter | SharedAccount | None
 ) -> RateReservation:
     """Describe a wait for the shared limit that has deferred a task. One without a rate has been paused."""
     text = f'"{task.blocked_by}"' if rate is None else f'{rate.rate_text} in "{task.blocked_by}"'

@@ -18,8 +18,8 @@ from celeriac.errors import CoordinationError, FlowError, NotNow
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import Blocked
+from celeriac.flow.throttling.accounts import Applicant, RateAccount, SharedAccount, decode_account
 from celeriac.flow.throttling.costs import require_within_rate, whole_cost
-from celeriac.flow.throttling.ledger import Applicant, Ledger, SharedLedger, decode_ledger
 from celeriac.flow.throttling.rates import deferral_error, outage_error
 from celeriac.internals.celery import current_task
 from celeriac.units import format_duration, parse_duration
@@ -31,20 +31,20 @@ _PAUSE_FRESH_S = 0.1
 
 
 class Charge:
-    """One run's entry in one ledger."""
+    """One run's entry in one account."""
 
-    def __init__(self, ledger: SharedLedger, task: Applicant) -> None:
-        self.ledger = ledger
+    def __init__(self, account: SharedAccount, task: Applicant) -> None:
+        self.account = account
         self._task = task
         #: For each rate, the amounts that have been charged, with their times.
         self._parts: dict[str, list[tuple[int, float]]] = {}
 
     def request(self, patience_s: float) -> timedelta:
         """Charge the run and return zero, or return how long it must wait. Raises `CoordinationError`."""
-        rates = self.ledger.rates
+        rates = self.account.rates
         task = self._task
-        wait_s, at = self.ledger.change(
-            lambda ledger, now: (ledger.request(rates, task, now, patience_s), now)
+        wait_s, at = self.account.change(
+            lambda account, now: (account.request(rates, task, now, patience_s), now)
         )
         if not wait_s:
             self._parts = {name: [(task.costs.get(name, 1), at)] for name in rates}
@@ -52,41 +52,41 @@ class Charge:
 
     def for_costs(self, costs: dict[str, int]) -> Charge:
         """Return another charge of the same run, which has yet to be requested."""
-        return Charge(self.ledger, replace(self._task, costs=costs))
+        return Charge(self.account, replace(self._task, costs=costs))
 
     def cancel(self, returns_in: timedelta) -> None:
         """Refund a run that a later rate has deferred, and keep its turn."""
 
-        def refund(ledger: Ledger, now: float) -> None:
+        def refund(account: RateAccount, now: float) -> None:
             for name, [(amount, at)] in self._parts.items():
-                ledger.add(name, self.ledger.rates[name], -amount, at)
+                account.add(name, self.account.rates[name], -amount, at)
             if returns_in:
-                ledger.keep_room(self._task, now + returns_in.total_seconds())
+                account.keep_room(self._task, now + returns_in.total_seconds())
 
         with suppress(CoordinationError):  # The charge leaves its window by itself.
-            self.ledger.change(refund)
+            self.account.change(refund)
         self._parts = {}
 
     def correct(self, costs: Mapping[str, int]) -> None:
         """Replace the charged amounts. An excess counts from now. Raises `CoordinationError`."""
-        for name in costs.keys() & self.ledger.rates.keys():
+        for name in costs.keys() & self.account.rates.keys():
             # If the reply is lost, the next correction must not refund the same amounts again.
             parts = self._parts.pop(name, [])
-            self._parts[name] = self.ledger.change(partial(self._replace, name, parts, costs[name]))
+            self._parts[name] = self.account.change(partial(self._replace, name, parts, costs[name]))
 
     def _replace(
-        self, name: str, parts: list[tuple[int, float]], cost: int, ledger: Ledger, now: float
+        self, name: str, parts: list[tuple[int, float]], cost: int, account: RateAccount, now: float
     ) -> list[tuple[int, float]]:
-        rate = self.ledger.rates[name]
+        rate = self.account.rates[name]
         kept = []
         for amount, at in parts:
             if cost < amount:
-                ledger.add(name, rate, cost - amount, at)
-                ledger.refunded_at = now
+                account.add(name, rate, cost - amount, at)
+                account.refunded_at = now
             kept.append((min(cost, amount), at))
             cost = max(cost - amount, 0)
         if cost:
-            ledger.add(name, rate, cost, now)
+            account.add(name, rate, cost, now)
             kept.append((cost, now))
         return kept
 
@@ -120,7 +120,7 @@ class LimitPauses:
     def find_paused(self, *subjects: str | PausedKey | None) -> dict[str | PausedKey, timedelta]:
         """Return those of the limits and keys that are paused, and for how much longer, with at most one request."""
         asked_at = time.monotonic()
-        names = {subject: self._ledger(subject).name for subject in subjects if subject is not None}
+        names = {subject: self._account(subject).name for subject in subjects if subject is not None}
         stale = {
             subject: name
             for subject, name in names.items()
@@ -131,30 +131,30 @@ class LimitPauses:
         paused = {}
         documents = self._context.store.load_documents(list(stale.values()))
         for (subject, name), found in zip(stale.items(), documents, strict=True):
-            ledger = Ledger() if found is None else decode_ledger(found.value)
-            until = ledger.paused_until if isinstance(subject, str) else ledger.paused_keys.get(subject.key)
+            account = RateAccount() if found is None else decode_account(found.value)
+            until = account.paused_until if isinstance(subject, str) else account.paused_keys.get(subject.key)
             if until and (left_s := until - self._context.clock.now()) > 0:
                 paused[subject] = timedelta(seconds=left_s)
-            elif not ledger.paused_keys:
+            elif not account.paused_keys:
                 self._unpaused_at[name] = asked_at
         return paused
 
     def extend(self, subject: str | PausedKey, duration: timedelta) -> None:
         """Pause a limit or a key, unless it is already paused for longer."""
 
-        def pause(ledger: Ledger, now: float) -> None:
+        def pause(account: RateAccount, now: float) -> None:
             until = now + duration.total_seconds()
             if isinstance(subject, str):
-                ledger.paused_until = max(ledger.paused_until, until)
+                account.paused_until = max(account.paused_until, until)
             else:
-                ledger.paused_keys[subject.key] = max(ledger.paused_keys.get(subject.key, 0), until)
+                account.paused_keys[subject.key] = max(account.paused_keys.get(subject.key, 0), until)
 
-        (shared := self._ledger(subject)).change(pause)
+        (shared := self._account(subject)).change(pause)
         self._unpaused_at.pop(shared.name, None)
 
-    def _ledger(self, subject: str | PausedKey) -> SharedLedger:
+    def _account(self, subject: str | PausedKey) -> SharedAccount:
         name = subject if isinstance(subject, str) else f"{subject.family}="
-        return SharedLedger(
+        return SharedAccount(
             self._context.store, self._context.names.permit_queue_name("limit_rate", name), {}
         )
 
@@ -175,7 +175,7 @@ class LimitedRun(msgspec.Struct, eq=False):
 
     def require_rates(self, costs: Mapping[str, int]) -> None:
         """Raise `FlowError` unless each cost belongs to one of the task's rates."""
-        known = {name for charge in self.charges for name in charge.ledger.rates if name}
+        known = {name for charge in self.charges for name in charge.account.rates if name}
         for name in costs.keys() - known:
             raise FlowError(
                 "FLOW-051",
@@ -203,7 +203,7 @@ class LimitedRun(msgspec.Struct, eq=False):
         """Return the charges for one more call. The first call replaces the estimate with which the run started."""
         self.require_rates(costs)
         for charge in self.charges:
-            for name, rate in charge.ledger.declared.items():
+            for name, rate in charge.account.declared.items():
                 require_within_rate(costs.get(name, 1), name, rate, self.task)
         return [charge.for_costs(costs) for charge in self.charges]
 
@@ -216,7 +216,7 @@ class LimitedRun(msgspec.Struct, eq=False):
             try:
                 refusal = self._find_pause() or self._charge_all(charges)
             except CoordinationError as error:
-                return outage_error(self.task, charges[0].ledger.rate_text, error)
+                return outage_error(self.task, charges[0].account.rate_text, error)
             if refusal is None:
                 self.charged_at = time.monotonic()
                 self.charges = charges
@@ -234,7 +234,7 @@ class LimitedRun(msgspec.Struct, eq=False):
             if wait := charge.request(math.inf):
                 for earlier in charges[:number]:
                     earlier.cancel(wait)
-                return deferral_error(charge.ledger.rate_text, wait, None)
+                return deferral_error(charge.account.rate_text, wait, None)
         return None
 
 

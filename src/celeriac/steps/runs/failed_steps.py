@@ -50,7 +50,7 @@ class _Pending(msgspec.Struct, eq=False):
 _SEEN: ContextVar[tuple[_Pending, ...]] = ContextVar("celeriac-seen-failures", default=())
 
 
-class FailureLedger:
+class FailedSteps:
     """The failed attempts of one run's steps. It only notes entries, and its caller writes them."""
 
     def __init__(self, journal: ClaimedJournal, codec: ValueCodec) -> None:

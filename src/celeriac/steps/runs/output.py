@@ -59,7 +59,7 @@ class _Place(msgspec.Struct):
             self.is_different = bool(self.digest and self.kept_digest) and self.digest != self.kept_digest
 
 
-class OutputLedger:
+class WrittenValues:
     """The values that one run has written. It makes no request, and is thread-safe.
 
     Attributes:

@@ -9,7 +9,7 @@ from typing import Protocol
 from celeriac.flow import FlowControl
 from celeriac.plan import Policy
 from celeriac.protocols import BoundTask, TaskRequest
-from celeriac.steps.runs.output import OutputLedger
+from celeriac.steps.runs.output import WrittenValues
 
 #: On a request: the number of retries that the task had used when it last made progress.
 FORGIVEN_FIELD = "celeriac_forgiven_retries"
@@ -19,7 +19,7 @@ _creating = threading.Lock()
 class RunState(Protocol):
     """The parts of `tasks.running.RunContext` that steps use."""
 
-    output: OutputLedger | None
+    output: WrittenValues | None
     has_ended: bool
     started_at: float
     main_task: asyncio.Task[object] | None
@@ -45,10 +45,10 @@ def is_main_caller(run: RunState) -> bool:
     return run.task.request is run.request
 
 
-def output_of(run: RunState) -> OutputLedger:
-    """Return the ledger that a run's steps share with its stream. Either can begin first."""
+def output_of(run: RunState) -> WrittenValues:
+    """Return the written values that a run's steps share with its stream. Either can begin first."""
     with _creating:
-        run.output = run.output or OutputLedger()
+        run.output = run.output or WrittenValues()
         return run.output
 
 

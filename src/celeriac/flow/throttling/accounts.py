@@ -1,7 +1,7 @@
-"""The ledger of a limit's named rates: what recent runs have cost, which tasks are next, and any pause.
+"""The account of a limit's named rates: what recent runs have cost, which tasks are next, and any pause.
 
 A plain `rate` books each start in advance. That cannot work for costs, which change after the start and can fill a
-whole window. A ledger is one document instead, so all its rates are charged together or not at all. It stays small,
+whole window. An account is one document instead, so all its rates are charged together or not at all. It stays small,
 because costs are summed in slices of time, and all but the next `LINE_LENGTH` tasks are parked in a permit queue.
 """
 
@@ -39,16 +39,16 @@ class Applicant(msgspec.Struct, array_like=True):
 
     @property
     def rank(self) -> tuple[int, str]:
-        """Its order in every ledger. Two tasks can have one place, and must not wait for each other."""
+        """Its order in every account. Two tasks can have one place, and must not wait for each other."""
         return self.place, self.ticket
 
 
-class Ledger(msgspec.Struct):
+class RateAccount(msgspec.Struct):
     """The stored state. Times are epoch seconds on the store's clock.
 
     Attributes:
         spent: For each rate and slice of time, when its last charge leaves the window, and the sum of its charges.
-        paused_keys: When the pause of each key ends. They have their own ledger, because 0.3 drops this field.
+        paused_keys: When the pause of each key ends. They have their own account, because 0.3 drops this field.
     """
 
     spent: dict[str, dict[int, tuple[float, int]]] = {}
@@ -131,8 +131,8 @@ class Ledger(msgspec.Struct):
         return wait_s + whole_windows * rate.unit.total_seconds()
 
 
-class SharedLedger:
-    """A ledger in the coordination store. Its methods raise `CoordinationError` during an outage.
+class SharedAccount:
+    """An account in the coordination store. Its methods raise `CoordinationError` during an outage.
 
     Args:
         name: The name of the permit queue in front of it.
@@ -146,20 +146,20 @@ class SharedLedger:
         self.rates = {unit: parse_rate(text, HIGHEST_COST) for unit, text in rates.items()}
         self.rate_text = describe_rates(rates)
 
-    def read(self) -> Ledger:
+    def read(self) -> RateAccount:
         """Return the stored state."""
         return self._load()[0]
 
-    def change[T](self, update: Callable[[Ledger, float], T]) -> T:
-        """Apply a function of the ledger and the time atomically, and return its result. It may be called again."""
+    def change[T](self, update: Callable[[RateAccount, float], T]) -> T:
+        """Apply a function of the account and the time atomically, and return its result. It may be called again."""
         for attempt in range(_WRITE_ATTEMPTS):
-            ledger, version = self._load()
+            account, version = self._load()
             now = self._store.clock.now()
-            ledger.expire(now)
-            before = msgspec.msgpack.encode(ledger)
-            result = update(ledger, now)
-            after = msgspec.msgpack.encode(ledger)
-            ttl = timedelta(seconds=max(ledger.needed_until() - now, 0) + _MOST_GRACE_S)
+            account.expire(now)
+            before = msgspec.msgpack.encode(account)
+            result = update(account, now)
+            after = msgspec.msgpack.encode(account)
+            ttl = timedelta(seconds=max(account.needed_until() - now, 0) + _MOST_GRACE_S)
             if after == before or self._store.compare_and_swap(self.name, version, after, ttl) != ABSENT:
                 return result
             time.sleep(random() * attempt / 200)  # noqa: S311 - jitter
@@ -169,7 +169,7 @@ class SharedLedger:
 
     def withdraw(self, task_id: str) -> None:
         """Stop keeping room for a task that will not run."""
-        self.change(lambda ledger, _: ledger.withdraw(digest_if_too_long(task_id)))
+        self.change(lambda account, _: account.withdraw(digest_if_too_long(task_id)))
 
     def time_until_reservation(self, task_id: str) -> timedelta | None:
         """Return the time until a deferred task asks again, or None if it is not waiting here."""
@@ -178,15 +178,15 @@ class SharedLedger:
                 return timedelta(seconds=max(task.due_at - self._store.clock.now(), 0))
         return None
 
-    def _load(self) -> tuple[Ledger, int]:
+    def _load(self) -> tuple[RateAccount, int]:
         if (found := self._store.load_document(self.name)) is None:
-            return Ledger(), ABSENT
-        return decode_ledger(found.value), found.version
+            return RateAccount(), ABSENT
+        return decode_account(found.value), found.version
 
 
-def decode_ledger(stored: bytes) -> Ledger:
-    """Return the ledger that a document contains."""
-    return msgspec.msgpack.decode(stored, type=Ledger)
+def decode_account(stored: bytes) -> RateAccount:
+    """Return the account that a document contains."""
+    return msgspec.msgpack.decode(stored, type=RateAccount)
 
 
 def describe_rates(rates: Mapping[str, str]) -> str:
