@@ -76,7 +76,7 @@ def require_within_limits(value: object, what: str, max_bytes: int | None = MAX_
             break
         level = below.values()
     else:
-        raise too_deep_error()
+        raise too_deep_error(what)
     # This comes last, because a value that contains itself has no size.
     if max_bytes is not None and size > max_bytes:
         raise _too_large_error(what, max_bytes)
@@ -93,7 +93,7 @@ def parse_json(text: str | bytes) -> Any:
     try:
         value = json.loads(text)
     except RecursionError:
-        raise too_deep_error() from None
+        raise too_deep_error("the JSON") from None
     require_within_limits(value, "the JSON")
     return value
 
@@ -102,5 +102,6 @@ def _too_large_error(what: str, max_bytes: int) -> TooLarge:
     return TooLarge(
         "SEND-620",
         f"{what} is larger than {format_size(max_bytes)}.",
+        at=what,
         fix="store the data elsewhere, and pass its id",
     )

@@ -169,6 +169,7 @@ def _too_large_error(task: str, size: str, allowed: str, max_size: int) -> Unsen
     return Unsendable(
         "SEND-006",
         f"the message of {task} has {size}, {allowed} {_format_mib(max_size)}.",
+        at=task,
         fix="add [payloads] to the plan, which stores large arguments and sends a reference; "
         "or raise [sending].max_size within the broker's limit",
     ).ending_with("Nothing was sent.")
@@ -251,9 +252,11 @@ def _explain_encode_error(error: EncodeError, headers: dict[str, Any]) -> None:
 
 
 def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:
+    task = str(headers.get("task") or "a task")[:200]
     return Unsendable(
         "SEND-007",
-        f"workers would reject the message of {str(headers.get('task') or 'a task')[:200]}: {error}.",
+        f"workers would reject the message of {task}: {error}.",
+        at=task,
         fix="correct that argument or option: a task_id is text of 1 to 1024 characters, time limits are "
         "seconds, and deeply nested data can be sent as a string or by reference",
     ).ending_with("Nothing was sent.")

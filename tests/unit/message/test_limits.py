@@ -82,8 +82,9 @@ def test_an_event_is_refused_for_its_name_its_key_or_its_value(make_shop):
         ("paid", {"value": huge}, "TASK-022"),
         ("paid", {"value": nested(500)}, "TASK-021"),
     ):
-        with pytest.raises(CeleriacError, match=code):
+        with pytest.raises(CeleriacError, match=code) as refused:
             tell(event, app=app, **options)
+        assert refused.value.at
 
 
 def test_a_stored_schedule_is_refused_before_it_is_serialized(make_shop):
