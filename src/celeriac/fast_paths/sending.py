@@ -6,11 +6,16 @@ that `publish.prepared` keeps for its task.
 """
 
 import os
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import celery
+import msgspec
+from celery.app.amqp import task_message
+from celery.result import AsyncResult
 from celery.utils.functional import maybe_list
 from kombu.exceptions import LimitExceeded
+from kombu.messaging import Producer
 
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.celery import TASK_STACKS
@@ -52,6 +57,36 @@ def _fast_uuid4() -> str:
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
+class _Call(msgspec.Struct):
+    """The arguments of `Celery.send_task`. `options` has those that it passes on to the router and the producer."""
+
+    name: str
+    task_id: str
+    args: Sequence[object]
+    kwargs: Mapping[str, object]
+    link: object
+    link_error: object
+    shadow: str | None
+    options: dict[str, object]
+    ignore_result: bool
+    add_to_parent: bool = True
+    chord: object = None
+    chain: object = None
+    group_id: str | None = None
+    group_index: int | None = None
+    reply_to: str | None = None
+    retries: int = 0
+    root_id: str | None = None
+    parent_id: str | None = None
+    time_limit: float | None = None
+    soft_time_limit: float | None = None
+    expires: None = None
+
+
+#: The options that are fields of a `_Call`.
+_NAMED_OPTIONS = (_OPTIONS | {"expires"}).intersection(_Call.__struct_fields__)
+
+
 class FastTaskSender:
     """The fast path for sending an app's tasks."""
 
@@ -84,96 +119,89 @@ class FastTaskSender:
             and not self._is_eager()
         )
 
-    def send(  # noqa: PLR0915 - it follows Celery's steps
+    def send(
         self,
         task: Any,
-        args: Any,
-        kwargs: Any,
+        args: Sequence[object] | None,
+        kwargs: Mapping[str, object] | None,
         task_id: str | None,
-        producer: Any,
-        links: tuple[Any, Any],
+        producer: Producer | None,
+        links: tuple[object, object],
         shadow: str | None,
         options: dict[str, Any],
-    ) -> Any:
+    ) -> AsyncResult:
         """Send a task and return its `AsyncResult`. `links` contains the callbacks and the errbacks."""
-        app, amqp, name = self._app, self._amqp, task.name
-        callbacks, errbacks = links
-        has_options = task_id or callbacks or errbacks or not options.keys() <= _PREPARED_OPTIONS
-        args, kwargs, shadow, options = _check_and_prepare_call(task, args, kwargs, shadow, options)
-        pop_option = options.pop
-        ignore_result = pop_option("ignore_result", task.ignore_result)
-        add_to_parent, chord, chain = (
-            pop_option("add_to_parent", True),
-            pop_option("chord", None),
-            pop_option("chain", None),
-        )
-        group_id, group_index = pop_option("group_id", None), pop_option("group_index", None)
-        reply_to, retries = pop_option("reply_to", None), pop_option("retries", 0)
-        root_id, parent_id = pop_option("root_id", None), pop_option("parent_id", None)
-        time_limit, soft_time_limit = pop_option("time_limit", None), pop_option("soft_time_limit", None)
-        pop_option("expires", None)
+        has_options = task_id or any(links) or not options.keys() <= _PREPARED_OPTIONS
+        check_arguments(task, args, kwargs)
+        shadow = shadow or task.shadow_name(args, kwargs, options)
+        options = {"ignore_result": task.ignore_result, **task._get_exec_options(), **options}
+        if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
+            args, kwargs = task._dump_pydantic_arguments(args, kwargs)
+        named = {name: options.pop(name) for name in _NAMED_OPTIONS.intersection(options)}
+        options = self._amqp.router.route(options, task.name, args, kwargs, task)
         task_id = task_id or _fast_uuid4()
-        options = amqp.router.route(options, name, args, kwargs, task)
-        parent = app.current_worker_task if TASK_STACKS else None
-        if parent and not (root_id and parent_id):
-            root_id = root_id or parent.request.root_id or parent.request.id
-            parent_id = parent_id or parent.request.id
-            if app.conf.task_inherit_parent_priority:
-                options.setdefault("priority", parent.request.delivery_info.get("priority"))
-        reply_to = reply_to or app.thread_oid
-        sends_event = self._sends_events()
+        call = _Call(task.name, task_id, args or (), kwargs or {}, *links, shadow, options, **named)
+        parent = self._app.current_worker_task if TASK_STACKS else None
+        if parent and not (call.root_id and call.parent_id):
+            self._inherit(call, parent.request)
+        call.reply_to = call.reply_to or self._app.thread_oid
+        self._publish(call, producer, has_options=bool(has_options or shadow))
+        result = task.AsyncResult(task_id)
+        result.ignored = call.ignore_result
+        if call.add_to_parent and parent:
+            parent.add_trail(result)
+        return result
+
+    def _inherit(self, call: _Call, parent: Any) -> None:
+        """Give a call what it takes from the request of the task that sends it."""
+        call.root_id = call.root_id or parent.root_id or parent.id
+        call.parent_id = call.parent_id or parent.id
+        if self._app.conf.task_inherit_parent_priority:
+            call.options.setdefault("priority", parent.delivery_info.get("priority"))
+
+    def _publish(self, call: _Call, producer: Producer | None, *, has_options: bool) -> None:
+        """Fill in the task's prepared message, or else build one and keep it if the call is plain. Then send it."""
         prepared = self._prepared
-        args = args or ()
-        kwargs = kwargs or {}
-        is_plain = not (has_options or shadow or sends_event) and prepared.can_take(producer, args, kwargs)
-        settings = (ignore_result, time_limit, soft_time_limit)
+        sends_event = self._sends_events()
+        is_plain = not (has_options or sends_event) and prepared.can_take(producer, call.args, call.kwargs)
+        settings = (call.ignore_result, call.time_limit, call.soft_time_limit)
         draft = None
         if is_plain:
-            ids = {"id": task_id, "root_id": root_id or task_id, "parent_id": parent_id}
-            draft = prepared.fill(name, ids, reply_to, args, kwargs, options, settings)
+            ids = {"id": call.task_id, "root_id": call.root_id or call.task_id, "parent_id": call.parent_id}
+            draft = prepared.fill(
+                call.name, ids, call.reply_to, call.args, call.kwargs, call.options, settings
+            )
         if draft is None:
-            message = amqp.create_task_message(
-                task_id, name, args, kwargs, None, None, group_id, group_index, None, retries, chord,
-                callbacks and maybe_list(callbacks), errbacks and maybe_list(errbacks),
-                reply_to, time_limit, soft_time_limit, sends_event, root_id, parent_id, shadow, chain,
-                ignore_result=ignore_result, replaced_task_nesting=0, **options,
-            )  # fmt: skip
-        publisher = self._acquire_producer() if producer is None else producer
+            message = self._create_message(call, sends_event=sends_event)
+        publisher: Any = self._acquire_producer() if producer is None else producer
         try:
-            if not ignore_result:
-                app.backend.on_task_call(publisher, task_id)
+            if not call.ignore_result:
+                self._app.backend.on_task_call(publisher, call.task_id)
             if draft is not None:
                 publisher.publish_draft(draft)
-            else:
-                if is_plain:
-                    prepared.remember(publisher, name, message, options, settings)
-                amqp.send_task_message(publisher, name, message, **options)
+                return
+            if is_plain:
+                prepared.remember(publisher, call.name, message, call.options, settings)
+            self._amqp.send_task_message(publisher, call.name, message, **call.options)
         except Exception:
             with publisher.connection._reraise_as_library_errors():
                 raise
         finally:
             if producer is None:
                 publisher.__exit__(None, None, None)
-        result = task.AsyncResult(task_id)
-        result.ignored = ignore_result
-        if add_to_parent and parent:
-            parent.add_trail(result)
-        return result
 
-    def _acquire_producer(self) -> Any:
+    def _create_message(self, call: _Call, *, sends_event: bool) -> task_message:
+        callbacks = call.link and maybe_list(call.link)
+        errbacks = call.link_error and maybe_list(call.link_error)
+        return self._amqp.create_task_message(
+            call.task_id, call.name, call.args, call.kwargs, None, None, call.group_id, call.group_index, None,
+            call.retries, call.chord, callbacks, errbacks, call.reply_to, call.time_limit, call.soft_time_limit,
+            sends_event, call.root_id, call.parent_id, call.shadow, call.chain,
+            ignore_result=call.ignore_result, replaced_task_nesting=0, **call.options,
+        )  # fmt: skip
+
+    def _acquire_producer(self) -> Producer:
         try:
             return self._amqp.producer_pool.acquire_batch_or_direct_producer()
         except LimitExceeded:
             return self._app.producer_or_acquire().__enter__()
-
-
-def _check_and_prepare_call(
-    task: Any, args: Any, kwargs: Any, shadow: str | None, options: dict[str, Any]
-) -> tuple[Any, Any, str | None, dict[str, Any]]:
-    """Check the arguments, and apply the task's shadow name and options, as `Task.apply_async` does."""
-    check_arguments(task, args, kwargs)
-    shadow = shadow or task.shadow_name(args, kwargs, options)
-    options = {**task._get_exec_options(), **options}
-    if task._dump_pydantic_arguments is not None and options.get("serializer") != "pickle":
-        args, kwargs = task._dump_pydantic_arguments(args, kwargs)
-    return args, kwargs, shadow, options

@@ -6,13 +6,16 @@ is Celery's own code or a copy of it, in the same order.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
-from celery import signals
+from celery import Celery, Task, signals
 from celery.app import trace
 from celery.worker import state, strategy
-from celery.worker.request import create_request_cls
+from celery.worker.consumer.consumer import Consumer
+from celery.worker.request import Request, create_request_cls
+from kombu.message import Message
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
@@ -24,8 +27,11 @@ COPIED = {
     "celery.worker.consumer.consumer:Consumer.create_task_handler": ("7582ae1e7600",),
 }
 
+type _Settle = Callable[..., object]
+type _Callbacks = Iterable[Callable[[Request], object]] | None
 
-def task_handler_options_for_direct_acks(consumer: Any) -> dict[str, Any]:
+
+def task_handler_options_for_direct_acks(consumer: Consumer) -> dict[str, object]:
     """Return options for `create_task_handler` that pass a message's ack and reject directly to strategies.
 
     Celery normally wraps both in promises for every message. They are needed only while it restores a reduced
@@ -37,95 +43,99 @@ def task_handler_options_for_direct_acks(consumer: Any) -> dict[str, Any]:
 
 
 def build_fast_message_handler(
-    task: Any, app: Any, consumer: Any
-) -> Callable[[Any, Any, Any, Any], bool] | None:
+    task: Task, app: Celery, consumer: Any
+) -> Callable[[Message, _Settle, _Settle, _Callbacks], bool] | None:
     """Return a fast message handler, or None if the pool or the Celery version does not support one.
 
     The pool must accept in-memory bodies. The handler accepts protocol 2 messages that have no ETA, stamps or rate
     limit, and returns whether it handled the message.
     """
-    if not getattr(consumer.pool, "body_can_be_buffer", False) or not is_fast_path_enabled(
-        "strategy", COPIED
-    ):
-        return None
-    eventer, hostname = consumer.event_dispatcher, consumer.hostname
-    connection_errors = consumer.connection_errors
-    handle, buckets = consumer.on_task_request, consumer.task_buckets
-    is_limited = not consumer.disable_rate_limits
-    is_utc = app.uses_utc_timezone()
-    is_logged = strategy.logger.isEnabledFor(logging.INFO)
+    if getattr(consumer.pool, "body_can_be_buffer", False) and is_fast_path_enabled("strategy", COPIED):
+        return _MessageHandler(task, app, consumer).handle_message
+    return None
 
-    def are_task_events_enabled() -> bool:
-        # Check every time, because `celery control enable_events` can enable task events at runtime.
-        return bool(
-            eventer
-            and eventer.enabled
-            and (not eventer.groups or "task" in eventer.groups)
-            and task.send_events
-        )
 
-    tracer = build_fast_tracer(task, app, are_task_events_enabled)
-    request_class = create_request_cls(
-        symbol_by_name(task.Request),
-        task,
-        consumer.pool,
-        hostname,
-        eventer,
-        trace=tracer,
-        app=app,
-    )
+class _MessageHandler:
+    """Turns the messages of one task into requests. It reads the worker's settings once, as Celery does."""
 
-    def handle_message(message: Any, ack: Any, reject: Any, callbacks: Any) -> bool:
-        headers, payload = message.headers, message.payload
-        get = headers.get
-        if type(payload) is dict or get("eta") is not None or get("stamped_headers"):
-            return False
-        if is_limited and buckets[task.name] is not None:
-            return False
-        request = request_class(
-            message,
-            on_ack=ack,
-            on_reject=reject,
+    def __init__(self, task: Any, app: Celery, consumer: Any) -> None:
+        self._task = task
+        self._consumer = consumer
+        self._eventer = eventer = consumer.event_dispatcher
+        self._handle_request = consumer.on_task_request
+        self._buckets = None if consumer.disable_rate_limits else consumer.task_buckets
+        self._is_logged = strategy.logger.isEnabledFor(logging.INFO)
+        tracer = build_fast_tracer(task, app, self._are_events_enabled)
+        request_class = create_request_cls(
+            symbol_by_name(task.Request),
+            task,
+            consumer.pool,
+            consumer.hostname,
+            eventer,
+            trace=tracer,
             app=app,
-            hostname=hostname,
+        )
+        self._create_request = partial(
+            request_class,
+            app=app,
+            hostname=consumer.hostname,
             eventer=eventer,
             task=task,
-            connection_errors=connection_errors,
-            body=payload,
-            headers=headers,
+            connection_errors=consumer.connection_errors,
             decoded=True,
-            utc=is_utc,
+            utc=app.uses_utc_timezone(),
         )
-        if is_logged:
-            log_fields = {
-                "id": request.id,
-                "name": request.name,
-                "args": request.argsrepr,
-                "kwargs": request.kwargsrepr,
-                "eta": None,
-            }
-            strategy.logger.info(trace.LOG_RECEIVED, log_fields, extra={"data": log_fields})
+
+    def handle_message(self, message: Message, ack: _Settle, reject: _Settle, callbacks: _Callbacks) -> bool:
+        headers: Any = message.headers
+        payload = message.payload
+        if type(payload) is dict or headers.get("eta") is not None or headers.get("stamped_headers"):
+            return False
+        if self._buckets is not None and self._buckets[self._task.name] is not None:
+            return False
+        request = self._create_request(message, on_ack=ack, on_reject=reject, body=payload, headers=headers)
+        if self._is_logged:
+            _log_receipt(request)
         if (request.expires or request.id in state.revoked) and request.revoked():
             return True
         if signals.task_received.receivers:
-            signals.task_received.send(sender=consumer, request=request)
-        if are_task_events_enabled():
-            eventer.send(
-                "task-received",
-                uuid=request.id,
-                name=request.name,
-                args=request.argsrepr,
-                kwargs=request.kwargsrepr,
-                root_id=request.root_id,
-                parent_id=request.parent_id,
-                retries=get("retries", 0),
-                eta=None,
-                expires=request.expires and request.expires.isoformat(),
-            )
+            signals.task_received.send(sender=self._consumer, request=request)
+        if self._are_events_enabled():
+            self._send_event(request, headers.get("retries", 0))
         state.task_reserved(request)
         for callback in callbacks or ():
             callback(request)
-        handle(request)
+        self._handle_request(request)
         return True
 
-    return handle_message
+    def _are_events_enabled(self) -> bool:
+        # Check every time, because `celery control enable_events` can enable task events at runtime.
+        eventer = self._eventer
+        if not (eventer and eventer.enabled):
+            return False
+        return (not eventer.groups or "task" in eventer.groups) and bool(self._task.send_events)
+
+    def _send_event(self, request: Request, retries: int) -> None:
+        self._eventer.send(
+            "task-received",
+            uuid=request.id,
+            name=request.name,
+            args=request.argsrepr,
+            kwargs=request.kwargsrepr,
+            root_id=request.root_id,
+            parent_id=request.parent_id,
+            retries=retries,
+            eta=None,
+            expires=request.expires and request.expires.isoformat(),
+        )
+
+
+def _log_receipt(request: Request) -> None:
+    fields = {
+        "id": request.id,
+        "name": request.name,
+        "args": request.argsrepr,
+        "kwargs": request.kwargsrepr,
+        "eta": None,
+    }
+    strategy.logger.info(trace.LOG_RECEIVED, fields, extra={"data": fields})

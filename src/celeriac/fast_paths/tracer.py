@@ -11,13 +11,15 @@ from copy import copy
 from types import CodeType
 from typing import Any
 
-from celery import signals, states
+from billiard.einfo import ExceptionInfo
+from celery import Celery, states
 from celery._state import _task_stack
 from celery.app import trace
 from celery.app.task import Context, Task
 from celery.backends.base import Backend
 from celery.exceptions import Ignore, Reject, Retry
 from celery.loaders.base import BaseLoader
+from celery.signals import task_postrun, task_prerun, task_success
 from celery.utils.threads import _LocalStack
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import safe_repr
@@ -42,7 +44,10 @@ COPIED = {
     "celery.app.task:Context.update": ("f7e11dcebf54",),
     "celery.app.task:Context._get_custom_headers": ("7d7de387cbb7",),
 }
+#: The errors that count as a failure of the task itself: in its function, its callbacks and its result.
+_ALL_FAILURES = (Exception,)
 _CALLBACK_FAILURES = (EncodeError, OperationalError)
+_RESULT_FAILURES = (EncodeError,)
 #: The code object of Celery's tracers, used to detect a replaced tracer.
 _TRACER = next(
     (
@@ -55,11 +60,13 @@ _TRACER = next(
 #: Task methods that only Celery's tracer calls.
 _HOOKS = ("before_start", "on_success", "after_return")
 
-#: Takes the task name, ID, headers, body, content type and encoding. Returns (failed, outcome, seconds).
-type Trace = Callable[[str, str, dict[str, Any], Any, Any, Any], tuple[int, Any, float | None]]
+#: What Celery's pools expect: whether the task has failed, its value's text or its exception, and its seconds.
+type _Traced = tuple[int, str | ExceptionInfo | None, float | None]
+#: Takes the task name, ID, headers, body, content type and encoding.
+type Trace = Callable[[str, str, dict[str, Any], Any, str, str], _Traced]
 
 
-def build_fast_tracer(task: Any, app: Any, are_events_enabled: Callable[[], bool]) -> Trace:
+def build_fast_tracer(task: Task, app: Celery, are_events_enabled: Callable[[], bool]) -> Trace:
     """Return a function that runs a decoded task and stores its outcome, using the fast tracer if possible.
 
     `are_events_enabled` returns whether task events are enabled, in which case the return value must be formatted.
@@ -67,86 +74,68 @@ def build_fast_tracer(task: Any, app: Any, are_events_enabled: Callable[[], bool
     stock_tracer: Trace = trace.fast_trace_task if app.use_fast_trace_task else trace.trace_task_ret
     if not is_fast_path_enabled("tracer", COPIED) or _needs_stock_tracer(task, app):
         return stock_tracer
-    trace_task, thread, tasks = (
-        _build_minimal_tracer(task, are_events_enabled),
-        _task_stack._local.__ident_func__,
-        _task_stack._local.__storage__,
-    )
+    return _MinimalTracer(task, stock_tracer, are_events_enabled).run_task
 
-    def run_with_fast_or_stock_tracer(
-        name: str, task_id: str, request: dict[str, Any], body: Any, kind: Any, encoding: Any
-    ) -> tuple[int, Any, float | None]:
+
+class _MinimalTracer:
+    def __init__(self, task: Any, stock_tracer: Trace, are_events_enabled: Callable[[], bool]) -> None:
+        self._task = task
+        self._run = task.run
+        self._stock_tracer = stock_tracer
+        self._are_events_enabled = are_events_enabled
+        self._is_logged = trace.logger.isEnabledFor(logging.INFO)
+        # Access the per-thread stacks directly, because Celery's push and pop take ten times as long.
+        self._thread_id = _task_stack._local.__ident_func__
+        self._tasks = _task_stack._local.__storage__
+        self._requests = task.request_stack._local.__storage__
+
+    def run_task(
+        self, name: str, task_id: str, request: dict[str, Any], body: Any, kind: str, encoding: str
+    ) -> _Traced:
         # A monitoring agent may have patched the tracer.
-        if getattr(task.__trace__, "__code__", None) is not _TRACER or thread() in tasks:
-            return stock_tracer(name, task_id, request, body, kind, encoding)
-        return trace_task(name, task_id, request, *body)
+        is_patched = getattr(self._task.__trace__, "__code__", None) is not _TRACER
+        if is_patched or self._thread_id() in self._tasks:
+            return self._stock_tracer(name, task_id, request, body, kind, encoding)
+        return self.trace_task(name, task_id, request, body)
 
-    return run_with_fast_or_stock_tracer
-
-
-def _build_minimal_tracer(
-    task: Any, are_events_enabled: Callable[[], bool]
-) -> Callable[..., tuple[int, Any, float | None]]:
-    run, monotonic = task.run, time.monotonic
-    # Access the per-thread stacks directly, because Celery's push and pop take ten times as long.
-    thread = _task_stack._local.__ident_func__
-    tasks, requests = _task_stack._local.__storage__, task.request_stack._local.__storage__
-    prerun_signal, postrun_signal, success_signal = (
-        signals.task_prerun,
-        signals.task_postrun,
-        signals.task_success,
-    )
-    is_logged = trace.logger.isEnabledFor(logging.INFO)
-
-    def trace_task(  # as in Celery: stack inspection finds a running task by this name and `uuid`
-        name: str,
-        uuid: str,
-        request: dict[str, Any],
-        args: Any,
-        kwargs: Any,
-        canvas: dict[str, Any] | None,
-    ) -> tuple[int, Any, float | None]:
-        thread_id = thread()
-        started_at = monotonic()
+    # As in Celery, stack inspection finds a running task by this name and `uuid`.
+    def trace_task(self, name: str, uuid: str, request: dict[str, Any], body: Any) -> _Traced:
+        task = self._task
+        args, kwargs, canvas = body
+        thread_id = self._thread_id()
+        started_at = time.monotonic()
         context = _build_request_context(request, args, kwargs, canvas)
         state = returned = None
-        signal_arguments = {"sender": task, "task_id": uuid, "task": task, "args": args, "kwargs": kwargs}
         try:
             try:
-                tasks[thread_id], requests[thread_id] = {"stack": [task]}, {"stack": [context]}
-                if prerun_signal.receivers:
-                    prerun_signal.send(**signal_arguments)
-                failures: Any = Exception  # the errors that count as a failure of the task itself
+                self._tasks[thread_id] = {"stack": [task]}
+                self._requests[thread_id] = {"stack": [context]}
+                if task_prerun.receivers:
+                    task_prerun.send(sender=task, task_id=uuid, task=task, args=args, kwargs=kwargs)
+                failures: tuple[type[Exception], ...] = _ALL_FAILURES
                 try:
-                    returned = run(*args, **kwargs)
+                    returned = self._run(*args, **kwargs)
                     state = states.SUCCESS
                     if context.callbacks or context.chain:
                         failures = _CALLBACK_FAILURES
                         _send_callbacks_and_next_chain_step(task, context, returned)
-                    failures = EncodeError
+                    failures = _RESULT_FAILURES
                     task.backend.mark_as_done(uuid, returned, context, _should_store_result(task, request))
                 except failures as error:
                     trace_info, exc_info = _handle_task_exception(task, context, error)
-                    state, returned = trace_info.state, trace_info.retval
+                    state = trace_info.state
+                    returned = trace_info.retval
                     return 1, exc_info, None
-                runtime = monotonic() - started_at
-                if success_signal.receivers:
-                    success_signal.send(sender=task, result=returned, runtime=runtime)
-                text = (
-                    fast_saferepr(returned, task.resultrepr_maxsize)
-                    if is_logged or are_events_enabled()
-                    else None
-                )
-                if is_logged:
-                    _log_success(context, name, text, runtime)
-                return 0, text, runtime
+                return self._report_success(name, context, returned, time.monotonic() - started_at)
             finally:
                 try:
-                    if postrun_signal.receivers:
-                        postrun_signal.send(**signal_arguments, retval=returned, state=state)
+                    if task_postrun.receivers:
+                        task_postrun.send(
+                            sender=task, task_id=uuid, task=task, args=args, kwargs=kwargs, retval=returned, state=state
+                        )  # fmt: skip
                 finally:
-                    tasks.pop(thread_id, None)
-                    requests.pop(thread_id, None)
+                    self._tasks.pop(thread_id, None)
+                    self._requests.pop(thread_id, None)
         except MemoryError, Reject:
             raise
         except Exception as error:
@@ -156,10 +145,26 @@ def _build_minimal_tracer(
             _handle_task_exception(task, context, error)
             return 1, exc_info, None
 
-    return trace_task
+    def _report_success(self, name: str, context: Context, returned: object, runtime: float) -> _Traced:
+        if task_success.receivers:
+            task_success.send(sender=self._task, result=returned, runtime=runtime)
+        if not (self._is_logged or self._are_events_enabled()):
+            return 0, None, runtime
+        text = fast_saferepr(returned, self._task.resultrepr_maxsize)
+        if self._is_logged:
+            fields = {
+                "id": context.id,
+                "name": context.shadow or name,
+                "return_value": text,
+                "runtime": runtime,
+                "args": context.get("argsrepr") or safe_repr(context.args),
+                "kwargs": context.get("kwargsrepr") or safe_repr(context.kwargs),
+            }
+            trace.info(trace.LOG_SUCCESS, fields)
+        return 0, text, runtime
 
 
-def _send_callbacks_and_next_chain_step(task: Any, context: Any, returned: Any) -> None:
+def _send_callbacks_and_next_chain_step(task: Any, context: Any, returned: object) -> None:
     """Send a task's callbacks and the next step of its chain, using the nested function of Celery's tracer."""
     cells = dict(zip(task.__trace__.__code__.co_freevars, task.__trace__.__closure__, strict=True))
     inherits = cells["inherit_parent_priority"].cell_contents
@@ -173,12 +178,14 @@ def _send_callbacks_and_next_chain_step(task: Any, context: Any, returned: Any) 
     )
 
 
-def _should_store_result(task: Any, request: dict[str, Any]) -> bool:
+def _should_store_result(task: Task, request: dict[str, object]) -> bool:
     is_ignored = request.get("ignore_result")
     return not (task.ignore_result if is_ignored is None else is_ignored)
 
 
-def _handle_task_exception(task: Any, context: Context, error: Exception) -> tuple[Any, Any]:
+def _handle_task_exception(
+    task: Task, context: Context, error: Exception
+) -> tuple[trace.TraceInfo, ExceptionInfo]:
     """Handle a task's exception. Call this inside the `except` block.
 
     Returns:
@@ -198,7 +205,7 @@ def _handle_task_exception(task: Any, context: Context, error: Exception) -> tup
     return trace_info, exc_info
 
 
-def _needs_stock_tracer(task: Any, app: Any) -> bool:
+def _needs_stock_tracer(task: Any, app: Celery) -> bool:
     """Return whether the application uses settings or overrides that require Celery's own tracer."""
     loader, backend = type(app.loader), type(task.backend)
     return (
@@ -214,7 +221,7 @@ def _needs_stock_tracer(task: Any, app: Any) -> bool:
 
 
 def _build_request_context(
-    request: dict[str, Any], args: Any, kwargs: Any, canvas: dict[str, Any] | None
+    request: dict[str, Any], args: object, kwargs: object, canvas: dict[str, object] | None
 ) -> Context:
     """Build the context that the task sees as `self.request`."""
     context = Context.__new__(Context)
@@ -234,17 +241,3 @@ def _build_request_context(
     if limits:
         fields["time_limit"], fields["soft_time_limit"] = limits
     return context
-
-
-def _log_success(context: Any, name: str, returned: str | None, runtime: float) -> None:
-    trace.info(
-        trace.LOG_SUCCESS,
-        {
-            "id": context.id,
-            "name": context.shadow or name,
-            "return_value": returned,
-            "runtime": runtime,
-            "args": context.get("argsrepr") or safe_repr(context.args),
-            "kwargs": context.get("kwargsrepr") or safe_repr(context.kwargs),
-        },
-    )
