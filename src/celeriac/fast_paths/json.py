@@ -1,20 +1,14 @@
-"""Faster ways to read and write kombu's JSON: decoding with msgspec, and encoding without kombu's layers.
+"""JSON decoding with msgspec, which is several times as fast as kombu, and the check of what msgspec can encode.
 
-kombu still converts dates and other custom types. It handles all values if the application has registered another
-serializer as "json".
+kombu still decodes its own representations of dates and other custom types. It decodes all values if the application
+has registered another serializer as "json".
 """
 
-from json.encoder import c_make_encoder, encode_basestring_ascii  # type: ignore[attr-defined]
 from typing import Any
 
 import msgspec
-from kombu.exceptions import EncodeError
 from kombu.serialization import registry
 from kombu.utils import json as stock
-
-from celeriac.fast_paths.source_digests import is_fast_path_enabled
-
-COPIED = {"kombu.utils.json:dumps": ("bab9a83d80bf",)}
 
 #: The content type of JSON messages.
 CONTENT_TYPE = "application/json"
@@ -23,26 +17,6 @@ _PLAIN = frozenset({str, int, bool, type(None)})
 #: The key with which kombu marks dates and other custom types.
 _TYPE_MARKER = b'"__type__"'
 _SEQUENCES = frozenset({list, tuple})
-_STOCK_CODEC = (CONTENT_TYPE, "utf-8", stock.dumps)
-_STOCK_ENCODER = stock.JSONEncoder()
-
-
-def encode_json(value: object, serializer: str | None) -> str | None:
-    """Return the text that kombu would write, or None if `serializer` is not kombu's own JSON.
-
-    Raises:
-        EncodeError: If kombu would.
-    """
-    if registry._encoders.get(serializer) != _STOCK_CODEC or not is_fast_path_enabled("json", COPIED):
-        return None
-    # These are the arguments that `json.dumps` passes by default.
-    encode = c_make_encoder(
-        {}, _STOCK_ENCODER.default, encode_basestring_ascii, None, ": ", ", ", False, False, True
-    )
-    try:
-        return "".join(encode(value, 0))
-    except Exception as error:
-        raise EncodeError(error)  # noqa: B904 - as in kombu
 
 
 def encodes_same_in_msgspec_and_kombu(value: Any) -> bool:
