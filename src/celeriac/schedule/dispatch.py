@@ -1,4 +1,4 @@
-"""Sends the tasks of due schedules in three steps: claim the occurrence, publish the task, and record it as sent.
+"""Sends the tasks of due schedules in three steps: pick the occurrence, publish the task, and record it as sent.
 
 Each step is done for a batch of schedules, and is recorded in the ledger before the next step begins.
 """
@@ -63,15 +63,15 @@ class DueSchedule(NamedTuple):
     page: LedgerEntry
 
 
-class ClaimedOccurrenceAction(Enum):
-    """The next step for a claimed occurrence: publish its task, or record that it was published."""
+class PickedOccurrenceAction(Enum):
+    """The next step for a picked occurrence: publish its task, or record that it was published."""
 
     TO_SEND = auto()
     SENT = auto()
 
 
-#: An entry to write, the next step for a claimed occurrence, or the time at which the schedule is next due.
-Step = ScheduleState | ClaimedOccurrenceAction | float
+#: An entry to write, the next step for a picked occurrence, or the time at which the schedule is next due.
+Step = ScheduleState | PickedOccurrenceAction | float
 type NextDueTimes = list[tuple[DeclaredSchedule, float]]
 
 
@@ -102,8 +102,8 @@ class ScheduleDispatcher:
         self._on_sent = on_sent
         self._clock = clock
         self._sent_but_unrecorded: dict[str, float] = {}
-        #: For each schedule whose occurrence this beat was the first to claim, the version of that claim in the ledger.
-        self._first_claims: dict[str, int] = {}
+        #: For each schedule whose occurrence this beat was the first to pick, the version of that pick in the ledger.
+        self._first_picks: dict[str, int] = {}
         #: The occurrence of each schedule whose latest call the application refused as a duplicate.
         self._refused: dict[str, float] = {}
         #: The backoff and the time of the next attempt, for each schedule whose last publish failed.
@@ -181,7 +181,7 @@ class ScheduleDispatcher:
         entry = page.entry
         if entry.paused_at is not None:
             return
-        if entry.claimed is not None:
+        if entry.picked is not None:
             self.troubled["failing"][page.name] = 1
         elif entry.running is not None:
             skipped = takewhile(lambda handled: handled[1] == "skipped", reversed(entry.recent))
@@ -191,7 +191,7 @@ class ScheduleDispatcher:
     def _advance_schedules_one_step(
         self, jobs: Iterable[DueSchedule], term: LeaseTerm, next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
-        """Perform the next claim, publish or record step of each schedule. Return those with steps remaining."""
+        """Perform the next pick, publish or record step of each schedule. Return those with steps remaining."""
         changed: list[tuple[DueSchedule, ScheduleState]] = []
         to_send: list[DueSchedule] = []
         sent: list[DueSchedule] = []
@@ -207,10 +207,10 @@ class ScheduleDispatcher:
                 self._note_trouble(job.page)
                 next_due_times.append((job.declared, step))
             else:
-                (sent if step is ClaimedOccurrenceAction.SENT else to_send).append(job)
+                (sent if step is PickedOccurrenceAction.SENT else to_send).append(job)
         unfinished = self._write_ledger_entries(changed, term, next_due_times)
         with noting_keys(wire.SCHEDULE_ONCE) as keys:
-            sent += self._publish_tasks_of_claimed_occurrences(to_send, next_due_times) if to_send else []
+            sent += self._publish_tasks_of_picked_occurrences(to_send, next_due_times) if to_send else []
         return unfinished + (
             self._record_sent_occurrences_in_ledger(sent, keys, next_due_times) if sent else []
         )
@@ -234,13 +234,13 @@ class ScheduleDispatcher:
             settled = max(entry.settled, entry.paused_until - declared.offset_s)
             return replace(entry, paused_at=None, paused_until=None, settled=settled)
         if entry.paused_at is not None:
-            is_open = entry.waiting or entry.claimed is not None
+            is_open = entry.waiting or entry.picked is not None
             following = _timestamp_or_infinity(times.next_occurrence_after(now - declared.offset_s))
             return now + _RECHECK_S if is_open else following + declared.offset_s
-        if entry.claimed is not None:
-            return self._next_action_for_claimed_occurrence(job, entry.claimed, term, now)
+        if entry.picked is not None:
+            return self._next_action_for_picked_occurrence(job, entry.picked, term, now)
         if entry.waiting and self._has_previous_run_ended(declared, entry, now):
-            return self._entry_with_claimed_occurrence(
+            return self._entry_with_picked_occurrence(
                 entry, entry.waiting[0], term, waiting=entry.waiting[1:]
             )
         if isinstance(times, ConditionalTimes):
@@ -275,7 +275,7 @@ class ScheduleDispatcher:
             entry.waiting or not self._has_previous_run_ended(declared, entry, now)
         ):
             return _apply_overlap_policy(declared, entry, occurrence)
-        return self._entry_with_claimed_occurrence(entry, occurrence, term)
+        return self._entry_with_picked_occurrence(entry, occurrence, term)
 
     def _check_condition(
         self, job: DueSchedule, times: ConditionalTimes, term: LeaseTerm, now: float
@@ -293,7 +293,7 @@ class ScheduleDispatcher:
         now = self._clock.wall()
         if not is_due:
             return now + wait_s
-        return self._entry_with_claimed_occurrence(entry, (math.floor(now * 1000) + 1) / 1000, term)
+        return self._entry_with_picked_occurrence(entry, (math.floor(now * 1000) + 1) / 1000, term)
 
     def _rewind_after_fast_clock(
         self, job: DueSchedule, times: ScheduleTimes, now: float
@@ -314,14 +314,14 @@ class ScheduleDispatcher:
             )
             if is_only_one and entry.last_slot is not None:
                 return None
-        elif following is not None and following == (entry.claimed or entry.last_slot):
+        elif following is not None and following == (entry.picked or entry.last_slot):
             return None  # Only the next occurrence was sent early, and it must not be sent twice.
         emit("schedule", "schedule.rewound", schedule=job.page.name, ahead_s=reached - now)
         return replace(
             entry,
             settled=min(entry.settled, now),
-            claimed=None if entry.claimed is None or entry.claimed > now else entry.claimed,
-            claimed_at=min(entry.claimed_at, now),
+            picked=None if entry.picked is None or entry.picked > now else entry.picked,
+            picked_at=min(entry.picked_at, now),
             last_run=entry.last_run and min(entry.last_run, now),
             waiting=tuple(occurrence for occurrence in entry.waiting if occurrence <= now),
             sent_at=entry.sent_at and min(entry.sent_at, now),
@@ -334,7 +334,7 @@ class ScheduleDispatcher:
             return True
         return has_task_ended(self._app, entry.running, entry.running_since, now)
 
-    def _entry_with_claimed_occurrence(
+    def _entry_with_picked_occurrence(
         self,
         entry: ScheduleState,
         occurrence: float,
@@ -343,20 +343,20 @@ class ScheduleDispatcher:
     ) -> ScheduleState:
         return replace(
             entry,
-            claimed=occurrence,
-            claimed_in=term.number,
-            claimed_at=self._clock.wall(),
+            picked=occurrence,
+            picked_in=term.number,
+            picked_at=self._clock.wall(),
             waiting=entry.waiting if waiting is None else waiting,
         )
 
-    def _next_action_for_claimed_occurrence(
+    def _next_action_for_picked_occurrence(
         self, job: DueSchedule, occurrence: float, term: LeaseTerm, now: float
     ) -> Step:
-        """Return the next step for a claimed occurrence."""
+        """Return the next step for a picked occurrence."""
         declared, ledger_entry = job
         if self._sent_but_unrecorded.get(ledger_entry.name) == occurrence:
-            return ClaimedOccurrenceAction.SENT
-        if _is_claimed_occurrence_too_late_to_send(declared, ledger_entry.entry, now, self._deadline_s):
+            return PickedOccurrenceAction.SENT
+        if _is_picked_occurrence_too_late_to_send(declared, ledger_entry.entry, now, self._deadline_s):
             emit(
                 "schedule",
                 "schedule.missed",
@@ -366,18 +366,18 @@ class ScheduleDispatcher:
             )
             missed = _mark_occurrence_handled(ledger_entry.entry, occurrence, "missed")
             return replace(missed, missed=missed.missed + 1)
-        if ledger_entry.entry.claimed_in != term.number:
-            # A previous leader claimed it, and may have sent it.
+        if ledger_entry.entry.picked_in != term.number:
+            # A previous leader picked it, and may have sent it.
             task_id, stores_once = (
                 self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from),
                 self._publisher.capabilities.stores_once,
             )
             if not stores_once and has_stored_result(self._app, task_id):
-                return ClaimedOccurrenceAction.SENT
-            return replace(ledger_entry.entry, claimed_in=term.number)
+                return PickedOccurrenceAction.SENT
+            return replace(ledger_entry.entry, picked_in=term.number)
         _, retry_at = self._failures.get(ledger_entry.name, (None, 0.0))
         pause_s = retry_at - self._clock.steady()
-        return now + pause_s if pause_s > 0 else ClaimedOccurrenceAction.TO_SEND
+        return now + pause_s if pause_s > 0 else PickedOccurrenceAction.TO_SEND
 
     def _write_ledger_entries(
         self,
@@ -391,10 +391,10 @@ class ScheduleDispatcher:
         )
         jobs = []
         for (job, _), ledger_entry in zip(changed, written, strict=True):
-            self._first_claims.pop(job.page.name, None)
+            self._first_picks.pop(job.page.name, None)
             if ledger_entry is not None:
-                if job.page.entry.claimed is None and ledger_entry.entry.claimed is not None:
-                    self._first_claims[ledger_entry.name] = ledger_entry.version
+                if job.page.entry.picked is None and ledger_entry.entry.picked is not None:
+                    self._first_picks[ledger_entry.name] = ledger_entry.version
                 jobs.append(DueSchedule(job.declared, ledger_entry))
                 continue
             # An operator changed the entry, or the term has ended. Check both again.
@@ -402,13 +402,13 @@ class ScheduleDispatcher:
             self._leadership.make_lease_renewal_due_now()
         return jobs
 
-    def _publish_tasks_of_claimed_occurrences(
+    def _publish_tasks_of_picked_occurrences(
         self, jobs: Sequence[DueSchedule], next_due_times: NextDueTimes
     ) -> list[DueSchedule]:
-        """Publish the tasks of claimed occurrences, and return the jobs that need no further attempt."""
+        """Publish the tasks of picked occurrences, and return the jobs that need no further attempt."""
         calls = []
         for declared, ledger_entry in jobs:
-            occurrence = ledger_entry.entry.claimed
+            occurrence = ledger_entry.entry.picked
             assert occurrence is not None
             task_id, idempotency_key = (
                 self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from),
@@ -455,14 +455,14 @@ class ScheduleDispatcher:
             changes = [(job.page, self._ledger_entry_after_send(job, now)) for job in jobs]
             conflicts = []
             for job, ledger_entry in zip(jobs, self._ledger.write_many(changes), strict=True):
-                first_claim, claimed = self._first_claims.pop(job.page.name, None), job.page.entry
+                first_pick, picked = self._first_picks.pop(job.page.name, None), job.page.entry
                 if ledger_entry is None:
                     conflicts.append(job)
                     continue
                 # Another leader would have changed the entry before sending the task.
-                if claimed.claimed is not None and first_claim == job.page.version:
+                if picked.picked is not None and first_pick == job.page.version:
                     unshared.add(
-                        self._ledger.idempotency_key(job.page.name, claimed.claimed, claimed.rewound_from)
+                        self._ledger.idempotency_key(job.page.name, picked.picked, picked.rewound_from)
                     )
                 self._sent_but_unrecorded.pop(ledger_entry.name, None)
                 if job.declared.is_single:
@@ -476,7 +476,7 @@ class ScheduleDispatcher:
             jobs, is_retry = [], True
             for job in conflicts:
                 current = reread.get(job.page.name)
-                if isinstance(current, LedgerEntry) and current.entry.claimed == job.page.entry.claimed:
+                if isinstance(current, LedgerEntry) and current.entry.picked == job.page.entry.picked:
                     jobs.append(DueSchedule(job.declared, current))
                     continue
                 # The new leader has settled it.
@@ -489,7 +489,7 @@ class ScheduleDispatcher:
 
     def _ledger_entry_after_send(self, job: DueSchedule, now: float) -> ScheduleState:
         declared, ledger_entry = job
-        occurrence = ledger_entry.entry.claimed
+        occurrence = ledger_entry.entry.picked
         assert occurrence is not None
         task_id = self._ledger.task_id(ledger_entry.name, occurrence, ledger_entry.entry.rewound_from)
         if self._refused.get(ledger_entry.name) == occurrence:
@@ -500,8 +500,8 @@ class ScheduleDispatcher:
             entry = replace(entry, sent=entry.sent + 1, last_slot=occurrence, sent_at=now, task_id=task_id)
         if declared.is_own:
             # The time that publishing usually takes must not lengthen every interval.
-            claimed_at = ledger_entry.entry.claimed_at
-            entry = replace(entry, last_run=claimed_at if now - claimed_at < SAME_RUN_S else now)
+            picked_at = ledger_entry.entry.picked_at
+            entry = replace(entry, last_run=picked_at if now - picked_at < SAME_RUN_S else now)
         if declared.is_single:
             return replace(entry, text=OFF)
         return entry if declared.overlap == "allow" else replace(entry, running=task_id, running_since=now)
@@ -584,23 +584,23 @@ def _apply_overlap_policy(
 def _mark_occurrence_handled(entry: ScheduleState, occurrence: float, outcome: str) -> ScheduleState:
     # A queued occurrence is already settled, and later occurrences may be too.
     settled, recent = max(entry.settled, occurrence), entry.recent_with(occurrence, outcome)
-    return replace(entry, claimed=None, claimed_at=0.0, settled=settled, recent=recent)
+    return replace(entry, picked=None, picked_at=0.0, settled=settled, recent=recent)
 
 
 def _timestamp_or_infinity(occurrence: float | None) -> float:
     return math.inf if occurrence is None else occurrence
 
 
-def _is_claimed_occurrence_too_late_to_send(
+def _is_picked_occurrence_too_late_to_send(
     declared: DeclaredSchedule, entry: ScheduleState, now: float, deadline_s: float
 ) -> bool:
-    """Return whether a claimed occurrence has been unsent for so long that it counts as missed."""
+    """Return whether a picked occurrence has been unsent for so long that it counts as missed."""
     times, catch_up = declared.slots, declared.catch_up
     assert times is not None
-    if catch_up == "all" or entry.claimed is None or now - entry.claimed_at <= deadline_s:
+    if catch_up == "all" or entry.picked is None or now - entry.picked_at <= deadline_s:
         return False
     return (
         catch_up == "none"
-        or times.latest_occurrence_in_range(now - declared.offset_s, max(entry.settled, entry.claimed))
+        or times.latest_occurrence_in_range(now - declared.offset_s, max(entry.settled, entry.picked))
         is not None
     )

@@ -1,6 +1,6 @@
 """The ledger, which records the progress of each schedule in the coordination store.
 
-Each schedule has one versioned document. The leader claims an occurrence in it before publishing the task, and marks it
+Each schedule has one versioned document. The leader picks an occurrence in it before publishing the task, and marks it
 as sent afterwards. A new leader can therefore tell which occurrences may already have been sent.
 """
 
@@ -46,8 +46,8 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         text: A description of the schedule's times, or OFF if it is disabled. Occurrences are counted from its last
             change.
         settled: Every occurrence up to this one has been sent, skipped or missed.
-        claimed: The occurrence that is being sent. It may already have reached the broker.
-        claimed_in: The term in which the occurrence was claimed.
+        picked: The occurrence that is being sent. It may already have reached the broker.
+        picked_in: The term in which the occurrence was picked.
         waiting: Occurrences that are waiting for the previous run to finish, with `overlap = "queue"`.
         sent, missed, skipped: The number of occurrences with each outcome.
         last_slot, sent_at, task_id: The most recently sent task.
@@ -66,9 +66,9 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     text: str
     settled: float
-    claimed: float | None = None
-    claimed_in: int = 0
-    claimed_at: float = 0.0
+    picked: float | None = msgspec.field(default=None, name="claimed")
+    picked_in: int = msgspec.field(default=0, name="claimed_in")
+    picked_at: float = msgspec.field(default=0.0, name="claimed_at")
     waiting: tuple[float, ...] = ()
     sent: int = 0
     missed: int = 0
@@ -97,7 +97,7 @@ class ScheduleState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         """Return the state after the schedule has been disabled or removed."""
         # Enabling the row then counts as a change, even if none of its times changes.
         row = self.row and self.row._replace(saved_at=0.0)
-        return msgspec.structs.replace(self, text=OFF, waiting=(), claimed=None, claimed_at=0.0, row=row)
+        return msgspec.structs.replace(self, text=OFF, waiting=(), picked=None, picked_at=0.0, row=row)
 
 
 #: Stands for a stored schedule's entry that cannot be decoded. It is listed as faulty, and can be replaced or deleted.

@@ -1,6 +1,6 @@
 """The schedules that were created at run time, in the coordination store.
 
-A schedule's definition is part of its ledger entry, so an edit or a deletion makes beat's next claim fail. An index
+A schedule's definition is part of its ledger entry, so an edit or a deletion makes beat's next pick fail. An index
 lists the names in 256 shards, each with the revision of its last edit, and one small document has the revision of each
 shard. Beat polls only that document. Writers take a lock, and change the entry and the index in one atomic request.
 """
@@ -159,7 +159,7 @@ class StoredSchedules:
                 if not (pages := list(self.read(batch))):
                     break
                 # Stop the old beat first, but give it two seconds to record what it is sending.
-                idle = [page for page in pages if page.entry.claimed is None or attempt >= 7]
+                idle = [page for page in pages if page.entry.picked is None or attempt >= 7]
                 marked = self.ledger.write_many(
                     [(page, replace(page.entry, is_moving=True)) for page in idle]
                 )
@@ -310,12 +310,12 @@ def retime_entry(
     entry = remove_skips(entry, now - old.offset_s)
     is_paused = entry.paused_at is not None and (entry.paused_until is None or now < entry.paused_until)
     pause_end = (entry.paused_until or 0.0) - old.offset_s
-    since = max(entry.settled, entry.claimed or 0.0, pause_end, now - old.offset_s - deadline_s)
+    since = max(entry.settled, entry.picked or 0.0, pause_end, now - old.offset_s - deadline_s)
     upcoming = islice(occurrences_after(None if is_paused else old.slots, since), MAX_QUEUED_OCCURRENCES)
     waiting = (*entry.waiting, *(at for at in upcoming if at <= now and at not in (*skips, *entry.skips)))
     # A beat whose clock is ahead may have passed `now`.
     reached = entry.settled if is_same else entry.last_slot or 0.0
-    settled = max(now, reached, entry.claimed or 0.0, *waiting)
+    settled = max(now, reached, entry.picked or 0.0, *waiting)
     retimed = replace(entry, text=new.slots.text, waiting=waiting, settled=settled)
     return restore_skips(retimed, [skip for skip in skips if skip > now], new.slots, now)
 

@@ -53,11 +53,11 @@ def _choosing_dispatcher(choice: _Choice) -> type[ScheduleDispatcher]:
             name, entry = job.declared.name, job.page.entry
             choice.known.add(name)
             step = super()._decide_next_action(job, term)
-            if choice.includes(name) or entry.claimed is not None:
+            if choice.includes(name) or entry.picked is not None:
                 return step
-            if not isinstance(step, ScheduleState) or step.claimed is None:
+            if not isinstance(step, ScheduleState) or step.picked is None:
                 return step
-            settled = max(step.claimed, entry.settled, choice.until - job.declared.offset_s)
+            settled = max(step.picked, entry.settled, choice.until - job.declared.offset_s)
             return replace(entry, settled=settled, waiting=step.waiting)
 
     return ChoosingDispatcher

@@ -6,11 +6,11 @@ import signal
 
 import pytest
 
-from celeriac.cli.worker import claim_replica_number
+from celeriac.cli.worker import take_replica_number
 
 
 def hold(folder, wanted, pipe):
-    pipe.send(claim_replica_number(folder, "web", wanted))
+    pipe.send(take_replica_number(folder, "web", wanted))
     signal.pause()
 
 
@@ -56,13 +56,13 @@ def test_explicit_number_is_used_even_if_taken(worker):
 def test_each_host_counts_for_itself(worker, tmp_path, monkeypatch):
     worker()
     monkeypatch.setattr("socket.gethostname", lambda: "another")
-    assert claim_replica_number(tmp_path / "w", "web") == 1
+    assert take_replica_number(tmp_path / "w", "web") == 1
 
 
 def test_number_defaults_to_one_without_a_writable_directory(tmp_path):
     (tmp_path / "file").touch()
-    assert claim_replica_number(tmp_path / "file" / "workers", "web") == 1
-    assert claim_replica_number(tmp_path / "file" / "workers", "web", 3) == 3
+    assert take_replica_number(tmp_path / "file" / "workers", "web") == 1
+    assert take_replica_number(tmp_path / "file" / "workers", "web", 3) == 3
 
 
 def test_numbers_of_vanished_hosts_are_deleted(tmp_path):
@@ -70,5 +70,5 @@ def test_numbers_of_vanished_hosts_are_deleted(tmp_path):
     old.touch()
     new.touch()
     os.utime(old, (0, 0))
-    claim_replica_number(tmp_path, "web")
+    take_replica_number(tmp_path, "web")
     assert (old.exists(), new.exists()) == (False, True)

@@ -176,7 +176,7 @@ def test_a_slot_is_sent_once_under_an_id_of_its_own(bench: Bench) -> None:
     assert bench.taken() == [(slot, leader.ledger.task_id("s", slot))]
     assert leader.noted == [("s", START + 20.5)]
     entry = leader.entry()
-    assert (entry.sent, entry.last_slot, entry.settled, entry.claimed) == (1, slot, slot, None)
+    assert (entry.sent, entry.last_slot, entry.settled, entry.picked) == (1, slot, slot, None)
 
 
 def test_ids_differ_between_projects_schedules_and_slots(bench: Bench) -> None:
@@ -316,7 +316,7 @@ class Died(BaseException):
 
 
 @pytest.mark.parametrize("step", ["before the publish", "after the publish"])
-def test_a_slot_that_a_dead_leader_had_claimed_is_stored_once(
+def test_a_slot_that_a_dead_leader_had_picked_is_stored_once(
     bench: Bench, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = bench.leader()
@@ -332,11 +332,11 @@ def test_a_slot_that_a_dead_leader_had_claimed_is_stored_once(
     monkeypatch.setattr(first.sender, "send", die)
     with pytest.raises(Died):
         first.process_due(every(300))
-    assert first.entry().claimed == START + 300
+    assert first.entry().picked == START + 300
     second = bench.lose(first)
     second.process_due(every(300))
     assert bench.sent() == [300]
-    assert (second.entry().sent, second.entry().claimed) == (1, None)
+    assert (second.entry().sent, second.entry().picked) == (1, None)
 
 
 def test_occurrence_is_marked_sent_even_if_the_term_ends_meanwhile(

@@ -85,9 +85,7 @@ def test_schedules_that_are_due_together_are_sent_together(beat: Callable[..., A
     time.now += 60
     assert work_off(scheduler) <= 3
     assert slots_sent(scheduler.app) == sorted(declared)[:700]
-    assert [each for each in steps if each] == [500, 500, 200, 200], (
-        "claimed and settled, all that fit a step"
-    )
+    assert [each for each in steps if each] == [500, 500, 200, 200], "picked and settled, all that fit a step"
 
 
 def test_unsendable_schedule_does_not_block_the_others(beat: Callable[..., Any]) -> None:

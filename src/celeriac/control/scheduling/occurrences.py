@@ -186,7 +186,7 @@ class OccurrenceRuns:
         for latest in self._look_up(slots, {task.id: task.state for task in queued}):
             item = self._with_replayed_run(latest)
             is_unsent = is_active and item.slot > (missed or entry.settled)
-            is_due = is_unsent or item.slot in (entry.claimed, *entry.waiting)
+            is_due = is_unsent or item.slot in (entry.picked, *entry.waiting)
             state = "due" if is_due and item.state == "unsent" else item.state
             is_selected = state in UNDONE or (again and state in _MAY_BE_DONE)
             found.append(replace(item, state=state, is_selected=is_selected))
