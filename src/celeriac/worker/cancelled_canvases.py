@@ -13,6 +13,7 @@ from typing import Any
 from celery import Celery
 from celery.worker import state
 from celery.worker.control import Panel
+from kombu.message import Message
 
 from celeriac.flow import flow_of
 from celeriac.flow.interventions.revocations import has_stored_revocation, is_revoked_since, marker_of
@@ -29,22 +30,22 @@ _MARKERS = "celeriac_markers"
 
 def uses_markers(app: Celery) -> bool:
     """Return whether the broker needs markers. On the others, `cancel` removes a canvas's tasks, or is refused."""
-    connection: Any = app.connection_for_write()
+    connection = app.connection_for_write()
     has_remote_control = connection.supports_exchange_type("fanout")
     return has_remote_control and not connection_capabilities(connection).withdraws
 
 
-def build_revoke_arguments(canvas_ids: Sequence[str], markers: Sequence[str]) -> dict[str, Any]:
+def build_revoke_arguments(canvas_ids: Sequence[str], markers: Sequence[str]) -> dict[str, list[str]]:
     """Return the arguments of a revoke command that passes on markers, and asks for the tasks of these canvases."""
     return {"task_id": [], CANVASES: list(canvas_ids), _MARKERS: list(markers)}
 
 
-def markers_in(arguments: Mapping[str, Any]) -> list[str]:
+def markers_in(arguments: Mapping[str, Sequence[str]]) -> list[str]:
     """Return the markers among the arguments of a revoke command."""
     return list(arguments.get(_MARKERS) or ())
 
 
-def is_in_cancelled_canvas(app: Celery, message: Any) -> bool:
+def is_in_cancelled_canvas(app: Celery, message: Message) -> bool:
     """Return whether a received message must be revoked."""
     canvas_ids = canvas_ids_of_task(message.headers, message.payload)
     if not canvas_ids:

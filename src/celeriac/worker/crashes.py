@@ -9,6 +9,7 @@ from typing import Any
 from billiard.einfo import ExceptionInfo, ExceptionWithTraceback
 from celery.app.task import Context, Task
 from celery.exceptions import Reject, TimeLimitExceeded, WorkerLostError
+from kombu.message import Message
 
 from celeriac.events import emit
 from celeriac.internals.worker import close_django_connections
@@ -18,7 +19,7 @@ from celeriac.tasks.outcomes import ProcessDied
 _EXIT_STATUS = re.compile(r"signal \d+(?: \(\w+\))?|exitcode -?\d+|MemoryError|SystemExit|KeyboardInterrupt")
 
 
-def unfinished_delivery_count(message: Any) -> int:
+def unfinished_delivery_count(message: Message) -> int:
     """Return how many deliveries of a message were lost while its task may have been running.
 
     This number orders the results of a task's runs, and appears in its history. It does not decide whether the task is
@@ -28,7 +29,7 @@ def unfinished_delivery_count(message: Any) -> int:
     return count if type(count) is int and count >= 0 else 0
 
 
-def source_queue_name(message: Any) -> str:
+def source_queue_name(message: Message) -> str:
     """Return the queue that a message came from, or its routing key if the broker does not report the queue."""
     info = message.delivery_info or {}
     return str(info.get("queue") or info.get("routing_key") or "")
@@ -37,7 +38,7 @@ def source_queue_name(message: Any) -> str:
 def unwrap_pool_exception(exc_info: ExceptionInfo) -> BaseException:
     """Return the exception that a pool reported, without the wrapper used to pass it between processes."""
     error = exc_info.exception
-    found: Any = error.exc if isinstance(error, ExceptionWithTraceback) else error
+    found: object = error.exc if isinstance(error, ExceptionWithTraceback) else error
     assert isinstance(found, BaseException)
     return found
 

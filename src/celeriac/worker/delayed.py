@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Any
 
+from kombu.message import Message
 lazy from celery import Celery
 
 from celeriac.message import TaskMessage, wire
@@ -13,7 +13,7 @@ from celeriac.security import message_guard_of
 lazy from celeriac.transports.driver import EditableChannel
 
 
-def with_new_eta(app: Celery, message: Any, due_at: float) -> TaskMessage:
+def with_new_eta(app: Celery, message: Message, due_at: float) -> TaskMessage:
     """Return the replacement for a delayed kombu message that changes only its time."""
     eta = datetime.fromtimestamp(due_at, UTC).isoformat()
     guard = message_guard_of(app)
@@ -38,8 +38,8 @@ def with_new_eta(app: Celery, message: Any, due_at: float) -> TaskMessage:
 
 
 def rewrite_delayed_messages(
-    channel: EditableChannel, queues: list[str], task_id: str, change: Callable[[Any], TaskMessage]
-) -> Any:
+    channel: EditableChannel, queues: list[str], task_id: str, change: Callable[[Message], TaskMessage]
+) -> Message | None:
     """Replace the message of a delayed task and its copies. Return the previous one, or None if there is none."""
     while (message := channel.find_delayed_task_message(queues, task_id)) is not None:
         # A refusal must come before the first write.
@@ -50,7 +50,7 @@ def rewrite_delayed_messages(
     return None
 
 
-def _delayed_messages_of_call(channel: EditableChannel, queues: list[str], message: Any) -> list[Any]:
+def _delayed_messages_of_call(channel: EditableChannel, queues: list[str], message: Message) -> list[Message]:
     """Return a delayed message and its copies, without other calls that have its task id."""
     task_id = message.headers["id"]
     name = wire.call_name(message.headers)

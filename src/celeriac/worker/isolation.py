@@ -2,11 +2,13 @@
 
 from collections.abc import Callable
 from threading import RLock
-from typing import Any
 
 from celery.worker import state
+from kombu.asynchronous.timer import Entry
+from kombu.message import Message
 
 from celeriac.events import emit
+from celeriac.protocols import WorkerConsumer
 from celeriac.system.running_tasks import RUNNING
 from celeriac.system.worker_locks import ISOLATION_LOCK
 from celeriac.transports.driver import ChannelExtensions, channel_extensions_or_default
@@ -24,21 +26,21 @@ class Isolation:
         start: Passes a message on to its task.
     """
 
-    def __init__(self, consumer: Any, start: Callable[[Any], None]) -> None:
+    def __init__(self, consumer: WorkerConsumer, start: Callable[[Message], None]) -> None:
         self._timer = consumer.timer
         self._call_soon = consumer.call_soon
         self._start = start
         self._lock = RLock()
-        self._ordinary: list[Any] = []
-        self._isolated: list[Any] = []
+        self._ordinary: list[Message] = []
+        self._isolated: list[Message] = []
         #: The message for which this consumer holds `ISOLATION_LOCK`.
-        self._current: Any = None
+        self._current: Message | None = None
         self._has_started = self._was_idle = False
-        self._next_poll: Any = None
+        self._next_poll: Entry | None = None
         self._generation = 0
         self._paused_channel: ChannelExtensions | None = None
 
-    def hold(self, message: Any, *, is_isolated: bool) -> None:
+    def hold(self, message: Message, *, is_isolated: bool) -> None:
         """Start a message later: alone, or else once the other task has ended."""
         with self._lock:
             (self._isolated if is_isolated else self._ordinary).append(message)
@@ -94,7 +96,7 @@ class Isolation:
                         message = self._ordinary.pop()
                         message.channel.qos.return_unstarted(message.delivery_tag)
 
-    def _choose_message(self) -> Any:
+    def _choose_message(self) -> Message | None:
         """Return the message that may start now, if any."""
         if self._current is not None and self._has_started and self._current.acknowledged:
             # The other consumers get a moment to start the tasks that have waited.

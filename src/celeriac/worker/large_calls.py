@@ -1,6 +1,6 @@
 """What a worker's main process does with a call that is stored by reference."""
 
-from typing import Any, override
+from typing import override
 
 from celery.app.task import Context
 lazy from celery import Celery
@@ -12,6 +12,7 @@ from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.payloads.calls import load_call_briefly, not_loaded
 from celeriac.payloads.store import Note, Reference, is_sole_owner, payload_store_of
+from celeriac.protocols import Args, Kwargs
 from celeriac.tasks.outcomes import Continued, Failed, Ignored, Outcome, Revoked, Succeeded
 
 
@@ -27,22 +28,23 @@ class StoredCallContext(Context):
 
     @cached_property
     @override
-    def args(self) -> Any:  # type: ignore[override]
+    def args(self) -> Args:  # type: ignore[override]
         return self._body[0]
 
     @cached_property
     @override
-    def kwargs(self) -> Any:  # type: ignore[override]
+    def kwargs(self) -> Kwargs:  # type: ignore[override]
         return self._body[1]
 
     @cached_property
-    def _body(self) -> Any:
+    def _body(self) -> tuple[Args, Kwargs]:
         stub = self._received
         try:
             message = TaskMessage(stub.body, stub.content_type, stub.content_encoding, stub.headers)
-            return load_call_briefly(self._app, message)[0]
+            (args, kwargs, *_), _ = load_call_briefly(self._app, message)
         except Exception as error:  # The report of a failure must not depend on the store.
             return [], not_loaded(error)
+        return args, kwargs
 
 
 def note_outcome(app: Celery, message: TaskMessage, outcome: Outcome, *, is_trusted: bool) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from celery.utils.functional import maybe_list
 from celery.worker import state
+from celery.worker.request import Request
 
 from celeriac.internals.worker import snapshot_request_set
 from celeriac.message import TaskMessage
@@ -38,7 +39,7 @@ def sparing_newer_calls(command: Callable[..., object], *, terminates: bool) -> 
     return receive
 
 
-def _is_sent_after_revocation(request: Any, times: Mapping[str, int]) -> bool:
+def _is_sent_after_revocation(request: Request, times: Mapping[str, int]) -> bool:
     if request.id not in times:
         return False
     outlives = TaskMessage(headers=request.message.headers).outlives

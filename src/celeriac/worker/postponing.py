@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from contextlib import closing
 from datetime import UTC, datetime
 from random import uniform
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from celery.utils.log import get_logger
+from kombu.message import Message
 
 from celeriac.events import emit
 from celeriac.message import TaskMessage
@@ -27,6 +28,7 @@ from celeriac.transports.registry import open_admin
 from celeriac.transports.settings import BrokerSettings
 from celeriac.worker.crashes import source_queue_name, unfinished_delivery_count
 from celeriac.worker.finishing import BareMessage, finish
+from celeriac.worker.refusing import TaskConsumer
 from celeriac.worker.run_ids import Runs
 
 _REASON = "deploy"
@@ -58,13 +60,13 @@ class Survey(NamedTuple):
 class Postponer:
     """Decides whether an unknown task waits for a deploy, and if so, returns it to its queue with a delay."""
 
-    def __init__(self, consumer: Any) -> None:
+    def __init__(self, consumer: TaskConsumer) -> None:
         self._consumer = consumer
         self._app = consumer.app
         self._publisher = SharedPublisher(self._app)
         self._surveys: dict[str, Survey] = {}
 
-    def postpone(self, received: Any) -> bool:
+    def postpone(self, received: Message) -> bool:
         """Postpone a verified message whose task is unknown. Return False if it must become a dead letter."""
         message = TaskMessage(headers=remove_delivery_history_headers(received.headers))
         queue = source_queue_name(received)
@@ -134,20 +136,24 @@ class Postponer:
         # Without leases, the count omits a worker for the moment in which it changes its prefetch limit.
         if broker.leases and other_count < 1:
             return frozenset(), True
-        consumed: Mapping[str, Any] = app.control.inspect(timeout=_REPLY_TIMEOUT_S).active_queues() or {}
+        consumed: Mapping[str, list[dict[str, object]]] = (
+            app.control.inspect(timeout=_REPLY_TIMEOUT_S).active_queues() or {}
+        )
         names = [
             name
             for name, queues in consumed.items()
             if name != self._consumer.hostname and any(each["name"] == queue for each in queues)
         ]
-        registered: Mapping[str, Any] = {}
+        registered: Mapping[str, list[str]] = {}
         if names:
             registered = app.control.inspect(names, timeout=_REPLY_TIMEOUT_S).registered() or {}
         # Celery appends a task's rate limit and routing in brackets.
         tasks = frozenset(entry.partition(" [")[0] for entries in registered.values() for entry in entries)
         return tasks, len(registered) >= max(other_count, len(names))
 
-    def _delayed_copy(self, received: Any, message: TaskMessage, queue: str, due_at: float) -> TaskMessage:
+    def _delayed_copy(
+        self, received: Message, message: TaskMessage, queue: str, due_at: float
+    ) -> TaskMessage:
         if due_at > message.due_at:
             message.headers["eta"] = datetime.fromtimestamp(due_at, UTC).isoformat()
         mark_as_accepted(message)

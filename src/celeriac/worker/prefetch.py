@@ -21,7 +21,7 @@ class SteadyQoS(QoS):
         planned_count: Returns the count for the pool's current size.
     """
 
-    def __init__(self, qos: Any, planned_count: Callable[[], int]) -> None:
+    def __init__(self, qos: QoS, planned_count: Callable[[], int]) -> None:
         super().__init__(qos.callback, qos.value)  # type: ignore[no-untyped-call]
         self._planned_count = planned_count
         self._raised_at = 0.0

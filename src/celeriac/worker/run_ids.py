@@ -14,8 +14,10 @@ Workers also die for other reasons, and once could be chance.
 
 from collections.abc import Iterable
 from enum import Enum, StrEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
+
+from kombu.message import Message
 
 #: The entry of a message's `delivery_info` that holds its `Runs`, as a list of strings.
 RUNS = "runs"
@@ -51,7 +53,7 @@ class Runs(NamedTuple):
     earlier: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, message: Any) -> Runs | None:
+    def of(cls, message: Message) -> Runs | None:
         """Return the runs of a message, or None if it is a first delivery that has not crashed."""
         ids = message.delivery_info.get(RUNS)
         return cls(ids[0], frozenset(ids[1:])) if ids else None
@@ -61,7 +63,7 @@ class Runs(NamedTuple):
         """Return the runs of a redelivery, with a new id for its own."""
         return cls(RunKind.SHARED + uuid4().hex[-15:], frozenset(earlier))
 
-    def attach_to(self, message: Any) -> None:
+    def attach_to(self, message: Message) -> None:
         """Store the runs in a message, so that they accompany its copies in the worker's other processes."""
         message.delivery_info[RUNS] = [self.own, *self.earlier]
 

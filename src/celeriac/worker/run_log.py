@@ -6,8 +6,10 @@ import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
+from kombu.connection import Connection
+from kombu.message import Message
 lazy from celery import Celery
 
 from celeriac.events import emit
@@ -49,7 +51,7 @@ class _Change(NamedTuple):
 
 class _ProcessState:
     def __init__(self) -> None:
-        self.connection: Any = None
+        self.connection: Connection | None = None
         self.connection_lock = threading.Lock()
         self.changes_lock = threading.RLock()
         self.unstored: dict[_Task, list[_Change]] = {}
@@ -72,7 +74,7 @@ class RunLog:
         self._driver = driver_of(connection)
         self._has_store = self._driver.run_id_store(connection) is not None
 
-    def read(self, message: Any) -> set[str]:
+    def read(self, message: Message) -> set[str]:
         """Return the run ids of a message's task, as far as they are known."""
         task = _task_of(message)
         ids = set[str]()
@@ -84,7 +86,7 @@ class RunLog:
                 ids = self._call(lambda store: store.read(*task))
         return self._with_unstored_changes(task, ids)
 
-    def count(self, message: Any, *, has_reconnected: bool) -> int | None:
+    def count(self, message: Message, *, has_reconnected: bool) -> int | None:
         """Return how many run ids the broker has for a message's task, or None if they cannot be read.
 
         Args:
@@ -102,13 +104,13 @@ class RunLog:
             state.insists_again_at = state.paused_until
         return None
 
-    def hand_over(self, message: Any) -> None:
+    def hand_over(self, message: Message) -> None:
         """Attach the ids that only this process knows to a redelivery that one of its slots will run."""
         if not self._has_store:
             message.delivery_info.pop(_HANDED_OVER, None)
             message.delivery_info[_HANDED_OVER] = sorted(self.read(message))
 
-    def take_back(self, message: Any, *, has_crashed: bool) -> None:
+    def take_back(self, message: Message, *, has_crashed: bool) -> None:
         """Record the end of a slot's run, if the slot has no store in which to record it."""
         if self._has_store:
             return
@@ -118,12 +120,12 @@ class RunLog:
         else:
             self._write(message, _Change("clear"))
 
-    def record_start(self, message: Any) -> None:
+    def record_start(self, message: Message) -> None:
         """Record that a task is starting, unless this is its first delivery."""
         if self._has_store and (runs := Runs.of(message)) is not None:
             self._write(message, _Change("add", runs.own))
 
-    def record_crash(self, message: Any) -> int:
+    def record_crash(self, message: Message) -> int:
         """Record that a run has ended without an outcome, and return the task's crashes. This can be repeated."""
         started = Runs.of(message)
         # The inline worker of a test, and an application's own consumer, do not read a redelivery's ids.
@@ -136,17 +138,17 @@ class RunLog:
         ids = self._with_unstored_changes(_task_of(message), {runs.own, *runs.earlier})
         return Runs(earlier=frozenset(ids)).crashes
 
-    def record_stop(self, message: Any, *, is_deferred: bool = False) -> None:
+    def record_stop(self, message: Message, *, is_deferred: bool = False) -> None:
         """Remove the id of a run that has not crashed, although its task has not ended."""
         runs = Runs.of(message)
         if self._has_store and runs is not None and runs.own[0] != RunKind.CRASHED:
             self._write(message, _Change("remove" if is_deferred else "stop", runs.own))
 
-    def record_first_stop(self, message: Any) -> None:
+    def record_first_stop(self, message: Message) -> None:
         """Record that a first delivery has started and was stopped, which otherwise leaves no trace."""
         self._write(message, _Change("add", Runs().as_kind(RunKind.STOPPED).own))
 
-    def record_end(self, message: Any) -> None:
+    def record_end(self, message: Message) -> None:
         """Delete the run ids of an attempt that has ended."""
         if Runs.of(message) is not None:
             self._write(message, _Change("clear"))
@@ -161,7 +163,7 @@ class RunLog:
                 ids = ids - {run_id}
         return ids
 
-    def _write(self, message: Any, *changes: _Change) -> None:
+    def _write(self, message: Message, *changes: _Change) -> None:
         task = _task_of(message)
         state = self._state.get()
         with state.changes_lock:
@@ -267,7 +269,7 @@ def run_ids_key(message: TaskMessage) -> str:
     return wire.derived_name(message.id, message.call, attempt.generation, attempt.retries)
 
 
-def _task_of(message: Any) -> _Task:
+def _task_of(message: Message) -> _Task:
     task = TaskMessage(headers=message.headers or {})
     if task.call is not None:
         return _Task(source_queue_name(message), run_ids_key(task))

@@ -3,8 +3,8 @@
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
+from kombu.message import Message
 lazy from celery import Celery
 
 from celeriac.flow import flow_of
@@ -12,13 +12,16 @@ from celeriac.flow.senders.booking import MIN_BOOKED
 from celeriac.flow.throttling.rates import SharedRateLimiter
 from celeriac.message import TaskMessage
 from celeriac.message.wire import MessageFilter
+from celeriac.transports.driver import EditableChannel
 from celeriac.worker.delayed import with_new_eta
 
 #: Keeps woken tasks in order on a broker that stores due times in milliseconds.
 _WAKE_INTERVAL_S = 0.002
 
 
-def deferred_messages(channel: Any, queues: Sequence[str], reason: str) -> Iterator[tuple[Any, TaskMessage]]:
+def deferred_messages(
+    channel: EditableChannel, queues: Sequence[str], reason: str
+) -> Iterator[tuple[Message, TaskMessage]]:
     """Yield each message that was deferred for this reason, with a view of its headers."""
     for message in channel.delayed_messages(queues, MessageFilter()):
         task = TaskMessage(headers=message.headers)
@@ -26,7 +29,7 @@ def deferred_messages(channel: Any, queues: Sequence[str], reason: str) -> Itera
             yield message, task
 
 
-def make_due(app: Celery, channel: Any, messages: Sequence[Any]) -> None:
+def make_due(app: Celery, channel: EditableChannel, messages: Sequence[Message]) -> None:
     """Deliver delayed messages now, oldest first."""
     due_at = 0.0
     for message in sorted(messages, key=lambda each: TaskMessage(headers=each.headers).position_us):
@@ -43,7 +46,7 @@ class UnusedStarts:
         self._rates: dict[str, SharedRateLimiter] = {}
         self._task_ids: dict[str, list[str]] = defaultdict(list)
 
-    def add(self, messages: Iterable[Any]) -> None:
+    def add(self, messages: Iterable[Message]) -> None:
         """Note messages that have been revoked."""
         for message in messages:
             task = TaskMessage(headers=message.headers)
@@ -57,12 +60,12 @@ class UnusedStarts:
         """Return the keys of the rates that have lost enough calls to justify a search of the broker."""
         return [key for key, task_ids in self._task_ids.items() if len(task_ids) >= MIN_BOOKED]
 
-    def give_up(self, channel: Any, queues: Sequence[str]) -> None:
+    def give_up(self, channel: EditableChannel, queues: Sequence[str]) -> None:
         """Let the remaining calls reserve new starts, under each rate that has lost at least half of its backlog.
 
         Each of them is delivered once more, so a smaller gap is not worth closing.
         """
-        remaining: dict[str, list[Any]] = {key: [] for key in self.worth_giving_up()}
+        remaining: dict[str, list[Message]] = {key: [] for key in self.worth_giving_up()}
         for message, task in deferred_messages(channel, queues, "rate"):
             for rate in self._plain_rates(task):
                 if rate.key in remaining:

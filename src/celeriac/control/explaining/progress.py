@@ -53,7 +53,7 @@ class LiveTaskInfo(msgspec.Struct, frozen=True, kw_only=True):
         return (log,) if self.lines else ()
 
 
-def parse_progress(state: str, meta: Any) -> Progress | None:
+def parse_progress(state: str, meta: object) -> Progress | None:
     """Parse the state and metadata that a task passed to `update_state`. Return None for Celery's built-in states."""
     if state in ALL_STATES:
         return None
@@ -96,10 +96,10 @@ def inspect_running_task(app: Celery, task_id: str, worker: str | None = None) -
     )
 
 
-def _format_progress_fields(meta: Mapping[Any, Any], names: list[Any]) -> list[str]:
+def _format_progress_fields(meta: Mapping[object, object], names: list[object]) -> list[str]:
     return [f"{name} {sanitize_line(meta[name])[:_CHARS_MAX]}" for name in names[:_VALUES_MAX]]
 
 
-def _first_number_under_keys(meta: Mapping[Any, Any], names: tuple[str, ...]) -> float | None:
+def _first_number_under_keys(meta: Mapping[object, object], names: tuple[str, ...]) -> float | None:
     found = next((meta[name] for name in names if name in meta), None)
     return float(found) if isinstance(found, int | float) and not isinstance(found, bool) else None

@@ -4,7 +4,6 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
-from typing import Any
 
 import msgspec
 from celery.states import READY_STATES
@@ -22,12 +21,13 @@ from celeriac.pending import PendingStore
 from celeriac.pending.states import state_word
 from celeriac.plan import Plan
 from celeriac.records import DeadLetterStore, Letter, LetterFilter, RunFilter, RunStore
+from celeriac.records.letter import State
 from celeriac.units import format_count
 
 _MAX_RELATED = 100
 #: A shorter prefix of a dead letter's id is likely to match a task id too.
 _PREFIX_CHARS = 6
-_WAITING: tuple[Any, ...] = ("waiting", "replaying", "discarded")
+_WAITING: tuple[State, ...] = ("waiting", "replaying", "discarded")
 
 
 class GroupMembersAndPredecessors(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,7 @@
 """Reading a task's result for an operator command, whether or not there is a working result backend."""
 
-from typing import Any
-
 import msgspec
+from celery import Celery
 from celery.states import PENDING
 
 from celeriac.errors import CeleriacError
@@ -22,14 +21,14 @@ class BackendResult(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     state: str = PENDING
-    result: Any = None
+    result: object = None
     done: str | None = None
     traceback: str | None = None
     task: str | None = None
     unseen: str | None = None
 
 
-def read_backend_result(app: Any, task_id: str) -> BackendResult:
+def read_backend_result(app: Celery, task_id: str) -> BackendResult:
     """Return a task's result. An unavailable backend is reported in `unseen` and is not retried."""
     try:
         if not has_result_backend(app):

@@ -1,7 +1,7 @@
 """The sentences of `celeriac why`: where a task is waiting, or how it ended."""
 
 import time
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
@@ -343,7 +343,7 @@ def _describe_unknown_task(
     )
 
 
-def format_error(result: Any) -> str:
+def format_error(result: object) -> str:
     """Format an error as "Class: message"."""
     return f"{type(result).__name__}: {result}" if isinstance(result, BaseException) else str(result)
 

@@ -7,6 +7,7 @@ has only that digit. One hash has a plan's copies, and one sorted set lists them
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
+from celeriac.connections.resp import Argument
 from celeriac.connections.scripts import ALSO_WHEN_FULL, LuaScript
 from celeriac.coordination.redis.permit_scripts import to_ms
 from celeriac.coordination.starts import ENDED_KEPT, PAGE_SIZE, Start
@@ -101,7 +102,7 @@ class RedisStartStore:
 
     def __init__(
         self,
-        run_script: Callable[[LuaScript, Sequence[str], Sequence[Any]], Any],
+        run_script: Callable[[LuaScript, Sequence[str], Sequence[Argument]], Any],
         redis_key: Callable[[str, str], str],
         plan: str,
     ) -> None:
@@ -142,6 +143,6 @@ class RedisStartStore:
     def delete_expired(self) -> bool:
         return False
 
-    def _run(self, script: LuaScript, key: str, *arguments: object) -> Any:
+    def _run(self, script: LuaScript, key: str, *arguments: Argument) -> Any:
         mark = self._redis_key("start", f"{self._plan}{key}")
         return self._run_script(script, [*self._keys, mark], (key, *arguments))

@@ -4,7 +4,6 @@
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from itertools import batched
-from typing import Any
 
 from celeriac.coordination.protocol import (
     ABSENT,
@@ -13,7 +12,7 @@ from celeriac.coordination.protocol import (
     VersionedValue,
     random_document_version,
 )
-from celeriac.coordination.sql.transaction import Reply, Transaction
+from celeriac.coordination.sql.transaction import Reply, Rows, Transaction
 
 #: Each key is a parameter, and SQLite allows 32,766 parameters in a statement.
 _KEYS_PER_READ = 4096
@@ -32,9 +31,7 @@ WHERE key = :key AND version = :version AND (lapses_at IS NULL OR lapses_at > :n
 """
 
 
-def read_documents(
-    query: Callable[..., list[tuple[Any, ...]]], keys: Sequence[str]
-) -> list[VersionedValue | None]:
+def read_documents(query: Callable[..., Rows], keys: Sequence[str]) -> list[VersionedValue | None]:
     """Return documents in the order of `keys`. `query` takes a statement and its values, and returns the rows."""
     rows = []
     for chunk in batched(keys, _KEYS_PER_READ):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import batched
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Select, bindparam, exists, func, or_, select
+from sqlalchemy import ColumnElement, Connection, Executable, Select, bindparam, exists, func, or_, select
 
 from celeriac.coordination.permits import (
     ALIAS_SEPARATOR,
@@ -285,7 +285,9 @@ class SqlPermitReader:
         )
 
     def _iter_pages[T](
-        self, read_next: Callable[[Connection, T, Any], list[tuple[str, int, str]]], which: T
+        self,
+        read_next: Callable[[Connection, T, tuple[str, int, str] | None], list[tuple[str, int, str]]],
+        which: T,
     ) -> Iterator[ParkedMessage]:
         chunk: list[tuple[str, int, str]] = []
         while True:
@@ -303,7 +305,7 @@ class SqlPermitReader:
                 if (name, ticket) in found:
                     yield ParkedMessage(name, ticket, bytes(found[name, ticket]))
 
-    def _fetch_rows(self, query: Any) -> Sequence[Any]:
+    def _fetch_rows(self, query: Executable) -> Sequence[Any]:
         with self._database.reading() as connection:
             return connection.execute(query).all()
 

@@ -14,7 +14,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any
 from uuid import uuid4
 
 import psycopg
@@ -29,7 +28,7 @@ from celeriac.connections.postgres_engine import SessionAndSchema, borrow_sessio
 from celeriac.connections.sampling import INDEX_SETTINGS
 from celeriac.coordination.sql.stalls import mark_as_own
 from celeriac.coordination.sql.tables import WRITE_TIMEOUTS
-from celeriac.coordination.sql.transaction import PART_SEPARATOR, Reply, late_request_error
+from celeriac.coordination.sql.transaction import PART_SEPARATOR, Reply, Rows, late_request_error
 from celeriac.system.deadlines import size_allowance_s, time_left_s
 
 _PARAMETER = re.compile(r"(?<!:):(\w+)")
@@ -186,7 +185,7 @@ def open_pipeline(
         transaction.end(give_up_at)
 
 
-def run_query(engine: Engine, statement: str, values: Mapping[str, object]) -> list[tuple[Any, ...]]:
+def run_query(engine: Engine, statement: str, values: Mapping[str, object]) -> Rows:
     """Return a query's rows with one round trip, even behind a pooler. Raise SQLAlchemy's exceptions."""
     numbered, names = _number_parameters(statement, _CLOCK)
     query = (numbered, [values[name] for name in names])

@@ -1,9 +1,10 @@
 """Starts on PostgreSQL and SQLite. Each is a row, which loses its holder and its copy when the task ends."""
 
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Literal
 
 from celeriac.coordination.sql.access import DatabaseAccessors
+from celeriac.coordination.sql.transaction import Rows
 from celeriac.coordination.starts import ENDED_KEPT, PAGE_SIZE, Start
 
 _DELETE_BATCH = 2000
@@ -51,7 +52,7 @@ class SqlStartStore:
     def __init__(
         self,
         database: DatabaseAccessors,
-        query: Callable[..., list[tuple[Any, ...]]],
+        query: Callable[..., Rows],
         has_table: Callable[[], bool],
         add_table: Callable[[], None],
         plan: str,
@@ -94,12 +95,12 @@ class SqlStartStore:
             return False
         return len(self._write(_DELETE_EXPIRED, most=_DELETE_BATCH)) == _DELETE_BATCH
 
-    def _read(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
+    def _read(self, statement: str, **values: object) -> Rows:
         if not self._has_table():
             return []
         return self._query(statement, plan=self._plan, **values)
 
-    def _write(self, statement: str, **values: object) -> list[tuple[Any, ...]]:
+    def _write(self, statement: str, **values: object) -> Rows:
         """Change starts without waiting for the disk. A lost change can cause a dead letter, but loses no task."""
         if not self._has_table():
             return []

@@ -20,8 +20,10 @@ from sqlalchemy.exc import DBAPIError
 
 from celeriac.errors import CoordinationUnavailable
 
+#: The rows of a statement that is given as text.
+type Rows = list[tuple[Any, ...]]
 #: Returns a statement's rows, and waits for them if necessary.
-type Reply = Callable[[], list[tuple[Any, ...]]]
+type Reply = Callable[[], Rows]
 
 #: Separates the parts of a statement that `together` has built.
 PART_SEPARATOR = ";"

@@ -2,7 +2,7 @@
 
 import time
 from contextlib import suppress
-from typing import Any, override
+from typing import override
 
 from celery import bootsteps
 
@@ -12,6 +12,7 @@ from celeriac.events import emit
 from celeriac.flow import flow_of
 from celeriac.flow.activity import WorkerActivity
 from celeriac.flow.control import get_flow_control
+from celeriac.protocols import Worker
 from celeriac.system.loops import BackgroundLoop
 
 _INTERVAL_S = 1.0
@@ -23,7 +24,7 @@ _IDLE_INTERVAL_S = RESEND_AFTER.total_seconds()
 class SweepStep(bootsteps.StartStopStep):
     """Sweeps the permit queues in the background for as long as the worker runs."""
 
-    def __init__(self, worker: Any, **options: Any) -> None:
+    def __init__(self, worker: Worker, **options: object) -> None:
         super().__init__(worker, **options)  # type: ignore[no-untyped-call]
         self._app = worker.app
         self._interval_s = _INTERVAL_S
@@ -39,7 +40,7 @@ class SweepStep(bootsteps.StartStopStep):
         )
 
     @override
-    def start(self, worker: Any) -> None:
+    def start(self, worker: Worker) -> None:
         """Start sweeping."""
         flow = flow_of(self._app)
         if flow is None:
@@ -67,6 +68,6 @@ class SweepStep(bootsteps.StartStopStep):
         return self._interval_s
 
     @override
-    def stop(self, worker: Any) -> None:
+    def stop(self, worker: Worker) -> None:
         """Stop sweeping."""
         self._loop.stop()

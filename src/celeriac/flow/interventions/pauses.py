@@ -12,13 +12,16 @@ from pathlib import Path
 from typing import Any, override
 
 from celery import bootsteps
+from celery.app.control import Control as AppControl
 from celery.worker.consumer.control import Control
 from celery.worker.control import Panel
+from kombu.asynchronous.timer import Entry
 
 from celeriac.coordination import open_document_reader
 from celeriac.events import emit
 from celeriac.flow.activity import WorkerActivity
 from celeriac.flow.interventions.overrides import Pause, active_pauses, pauses_by_queue, pauses_document_key
+from celeriac.protocols import WorkerConsumer
 from celeriac.runtime import runtime_of
 from celeriac.system.forks import ProcessLocal
 from celeriac.system.loops import BackgroundLoop
@@ -101,12 +104,12 @@ class PauseStep(bootsteps.StartStopStep):
 
     requires: Any = ("celery.worker.consumer.tasks:Tasks",)
 
-    def __init__(self, consumer: Any, **options: Any) -> None:
+    def __init__(self, consumer: WorkerConsumer, **options: object) -> None:
         super().__init__(consumer, **options)  # type: ignore[no-untyped-call]
         plan = runtime_of(consumer.app).plan
         self._watcher = PausedQueuePoller(plan.name, plan.coordination, plan.folder)
         self._cancelled_queues: set[str] = set()
-        self._timer: Any = None
+        self._timer: Entry | None = None
         self._connected_at: float | None = None
         self._subscribed_at = 0.0
         # Start before the pool forks, so that no slot consumes a paused queue.
@@ -117,7 +120,7 @@ class PauseStep(bootsteps.StartStopStep):
             self._log_queue_paused(queue)
 
     @override
-    def start(self, consumer: Any) -> None:
+    def start(self, consumer: WorkerConsumer) -> None:
         """Start the timer that applies pauses while the worker is connected."""
         self._connected_at = self._connected_at or time.monotonic()
         self._subscribed_at = time.monotonic() + _SUBSCRIBING_S
@@ -127,13 +130,13 @@ class PauseStep(bootsteps.StartStopStep):
         )
 
     @override
-    def stop(self, consumer: Any) -> None:
+    def stop(self, consumer: WorkerConsumer) -> None:
         """Cancel the timer while the worker is disconnected."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def shutdown(self, consumer: Any) -> None:
+    def shutdown(self, consumer: WorkerConsumer) -> None:
         """Stop polling the pauses."""
         self._watcher.stop()
 
@@ -141,7 +144,7 @@ class PauseStep(bootsteps.StartStopStep):
         """React to an announcement."""
         self._watcher.read_now()
 
-    def _cancel_or_restore_queue_consumers(self, consumer: Any) -> None:
+    def _cancel_or_restore_queue_consumers(self, consumer: WorkerConsumer) -> None:
         if self._timer is None:
             return
         newly_paused = self._paused_queues_still_consumed(consumer)
@@ -149,6 +152,7 @@ class PauseStep(bootsteps.StartStopStep):
             self._cancelled_queues.add(queue)
             consumer.cancel_task_queue(queue)
             self._log_queue_paused(queue)
+        assert consumer.connection is not None
         if not transport_extensions_or_default(consumer.connection.transport).reaches_server:
             self._subscribed_at = time.monotonic() + _SUBSCRIBING_S
             # Declaring a queue now would close the connection, and lose its record of the redeliveries that must not
@@ -156,7 +160,7 @@ class PauseStep(bootsteps.StartStopStep):
             return
         if (
             time.monotonic() >= self._subscribed_at
-            and consumer.blueprint.steps.get(Control.name) in consumer.steps
+            and consumer.blueprint.steps.get(Control.name) in consumer.steps  # type: ignore[attr-defined]
         ):
             self._watcher.notified_until = time.monotonic() + 2 * _POLL_INTERVAL_S
         paused = self._paused_queues(consumer)
@@ -165,12 +169,12 @@ class PauseStep(bootsteps.StartStopStep):
             consumer.add_task_queue(queue)
             emit("flow", "queue.resumed", queue=queue)
 
-    def _paused_queues_still_consumed(self, consumer: Any) -> list[str]:
+    def _paused_queues_still_consumed(self, consumer: WorkerConsumer) -> list[str]:
         """Return the paused queues that this worker is configured to consume."""
         paused = self._paused_queues(consumer)
         return [queue for queue in consumer.app.amqp.queues.consume_from if queue in paused]
 
-    def _paused_queues(self, consumer: Any) -> set[str]:
+    def _paused_queues(self, consumer: WorkerConsumer) -> set[str]:
         known = self._watcher.paused_queues()
         if known is not None:
             return set(known)
@@ -186,7 +190,7 @@ class PauseStep(bootsteps.StartStopStep):
             emit("flow", "queue.paused", queue=queue)
 
 
-def announce_changed_pauses(control: Any) -> None:
+def announce_changed_pauses(control: AppControl) -> None:
     """Tell the workers to read the pauses. Errors of the broker propagate."""
     control.broadcast("ping", {_ANNOUNCEMENT: True})
 

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from celery import signals, states
 
@@ -156,7 +156,7 @@ class TaskOutcomeRecorder:
             self._dependencies.record_outcomes_and_release_dependents(stored)
         )
 
-    def _report_before_exit(self, **_: Any) -> None:
+    def _report_before_exit(self, **_: object) -> None:
         """Report the outcomes that only this process knows. The sweeper finds a stored result by itself."""
 
         def report() -> None:
