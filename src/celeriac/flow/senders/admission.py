@@ -330,7 +330,10 @@ def _apply_decision(decision: DuplicateCallDecision, message: TaskMessage) -> Ca
 
 def _move_to_task(message: TaskMessage, task_id: str) -> CallMerged:
     call = TaskMessage(headers=message.headers)
+    is_ordered = has_own_ticket(message)
     message.change_id(task_id)
     message.ticket = permit_ticket_of_task_id(task_id)
+    if is_ordered and message.call:
+        assign_own_ticket(message, message.call)
     call.merged_into = task_id
     return CallMerged(task_id)
