@@ -50,7 +50,7 @@ class ChordsBeingSent:
     def __init__(self) -> None:
         self._chords: dict[str, tuple[Any, Any]] = {}
 
-    def remember_chord(self, group_id: str, results: Any, body: Any) -> None:
+    def remember_chord(self, group_id: str, results: Any, body: Signature) -> None:
         """Remember a chord until its size is known."""
         while len(self._chords) >= _MAX_CHORDS_BEING_SENT:
             self._chords.pop(next(iter(self._chords)), None)

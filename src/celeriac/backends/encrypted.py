@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from celery import states
+from celery import Celery, states
 
 from celeriac.errors import MessageRefused, SecurityError
 from celeriac.message.codec import body_to_bytes
@@ -33,7 +33,7 @@ def passing_on_encryption() -> Iterator[None]:
         USED_KEYS.reset(token)
 
 
-def must_encrypt(app: Any, request: object, state: object) -> bool:
+def must_encrypt(app: Celery, request: object, state: object) -> bool:
     """Return whether a state that is stored for a request may contain an encrypted task's data."""
     if state == states.REVOKED and not app.conf.result_extended:
         return False
@@ -45,7 +45,7 @@ def must_encrypt(app: Any, request: object, state: object) -> bool:
     return guard is not None and guard.has_keys
 
 
-def encrypt_result(app: Any, record: bytes | str, summary: bytes | str) -> bytes:
+def encrypt_result(app: Celery, record: bytes | str, summary: bytes | str) -> bytes:
     """Return what the backend holds in place of an encoded record. `must_encrypt` must have returned True."""
     guard = message_guard_of(app)
     assert guard is not None
@@ -55,7 +55,7 @@ def encrypt_result(app: Any, record: bytes | str, summary: bytes | str) -> bytes
     return b"".join((kept[:-1], _MARK, trailer, b"\0", kept[-1:]))
 
 
-def decrypt_result(app: Any, stored: Any) -> Any:
+def decrypt_result(app: Celery, stored: bytes | str) -> Any:
     """Return the encoded record that a backend's value stands for, which is usually that value itself.
 
     Raises:

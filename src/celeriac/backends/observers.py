@@ -5,11 +5,13 @@ from typing import Any
 from celery import signals
 from celery.app.task import Task
 from celery.loaders.base import BaseLoader
+from celery.utils.dispatch.signal import Signal
 
 from celeriac.internals.celery import import_path_of, signal_receivers
+from celeriac.protocols import BoundTask
 
 #: The signals and the task methods that Celery calls after it has stored an outcome.
-_SIGNALS: tuple[Any, ...] = (signals.task_success, signals.task_retry, signals.task_postrun)
+_SIGNALS: tuple[Signal, ...] = (signals.task_success, signals.task_retry, signals.task_postrun)
 _METHODS = ("on_success", "on_retry", "after_return")
 #: Receivers in these modules never tell anyone that a task has finished.
 _SILENT_MODULES = ("celery.", "celeriac.observe.", "celeriac.worker.task_lines")
@@ -19,11 +21,11 @@ class OutcomeObservers:
     """Finds the application code that runs after an outcome, and may expect other processes to see that outcome."""
 
     def __init__(self) -> None:
-        self._receivers: list[list[Any]] = []
+        self._receivers: list[list[object]] = []
         self._has_signal_observer = False
         self._is_observed_by_name: dict[str, bool] = {}
 
-    def must_store_at_once(self, task: Any) -> bool:
+    def must_store_at_once(self, task: BoundTask) -> bool:
         """Return whether a task's outcome is observed, or could be lost because its message is already acked."""
         receivers = [signal.receivers for signal in _SIGNALS]
         if receivers != self._receivers:

@@ -336,7 +336,7 @@ def _to_psycopg_notation(statement: str) -> str:
 
 
 def _make_statement_executor(session: AutocommitConnection, qualifier: str) -> Execute:
-    def execute(statement: str, values: Mapping[str, Any]) -> Any:
+    def execute(statement: str, values: Mapping[str, object]) -> Any:
         return session.execute(_to_psycopg_notation(_qualify(statement, qualifier)), values)
 
     return execute

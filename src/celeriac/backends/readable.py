@@ -10,7 +10,7 @@ from kombu.exceptions import ContentDisallowed, DecodeError, EncodeError
 from celeriac.errors import ResultsError
 
 
-def readable_value(backend: Any, state: Any, value: object) -> object:
+def readable_value(backend: Any, state: str, value: object) -> object:
     """Return the value to store with a state. FAILURE, RETRY and REVOKED need an exception, so any other is wrapped.
 
     Raises:
@@ -30,7 +30,7 @@ def readable_value(backend: Any, state: Any, value: object) -> object:
     return value
 
 
-def _require_round_trip(backend: Any, state: Any, value: object) -> None:
+def _require_round_trip(backend: Any, state: str, value: object) -> None:
     try:
         # The write itself reports the first error, and the caller may accept other formats than this process.
         with suppress(EncodeError, ContentDisallowed):

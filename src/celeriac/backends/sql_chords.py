@@ -2,7 +2,6 @@
 
 from contextlib import AbstractContextManager
 from itertools import islice
-from typing import Any
 lazy from collections.abc import Callable
 
 from celeriac.backends.base import Payload
@@ -22,6 +21,7 @@ from celeriac.backends.sql_tables import (
     stored_result_and_superseded_query,
     write_decision_parameters,
 )
+lazy from celeriac.internals.backends import ResultRecord
 
 #: How long the marker of a task that was added to a chord is kept.
 _ADDED_MARKER_TTL_S = 3600.0
@@ -45,7 +45,7 @@ class SqlChordStore:
     def __init__(
         self,
         database: ResultsDatabase,
-        decode: Callable[[Payload], dict[str, Any]],
+        decode: Callable[[Payload], ResultRecord],
         *,
         keep_s: float | None,
         keep_fired_s: float | None,
@@ -92,7 +92,7 @@ class SqlChordStore:
             self._upsert_chord_column(execute, group_id, "header", _to_bytes(payload), "excluded.header")
 
     def _upsert_chord_column(
-        self, execute: Execute, group_id: str, column: str, value: Any, update: str
+        self, execute: Execute, group_id: str, column: str, value: object, update: str
     ) -> None:
         execute(
             f"INSERT INTO {self._chords} AS c (group_id, {column}, expires_at) VALUES (:id, :value, "
@@ -103,7 +103,7 @@ class SqlChordStore:
         )
 
     def record_header_task_outcome(self, part: HeaderTaskOutcome) -> ChordAction:
-        chord: dict[str, Any] = {"id": escape_id_for_database(part.group_id), "keep_s": self._keep_s}
+        chord: dict[str, object] = {"id": escape_id_for_database(part.group_id), "keep_s": self._keep_s}
         with self._begin_header_task_transaction(part) as execute:
             execute(
                 f"INSERT INTO {self._chords} (group_id, expires_at) VALUES (:id, "

@@ -58,7 +58,7 @@ class SqlKeyValueMixin(ResultBackend):
         """Return the value of each key."""
         return [self.get(key) for key in keys]
 
-    def set(self, key: Key, value: Key | float, expires: float | None = None, **_: Any) -> None:
+    def set(self, key: Key, value: Key | float, expires: float | None = None, **_: object) -> None:
         """Store a value for `expires` seconds, by default for `result_expires`. Zero means no expiry."""
         row, payload = self._find_row(key), _to_bytes(value)
         keep_s = float((self.expires if expires is None else expires) or 0) or None
@@ -104,7 +104,7 @@ class SqlKeyValueMixin(ResultBackend):
             if self._execute(statement, key, old=old, new=_to_bytes(count))[1]:
                 return count
 
-    def _execute(self, template: str, key: Key, **values: Any) -> tuple[Any, int]:
+    def _execute(self, template: str, key: Key, **values: object) -> tuple[Any, int]:
         """Run a statement on a key's row. Return the selected row, if any, and the number of changed rows."""
         sql, row = self.database.dialect, self._find_row(key)
         is_row = f"r.{row.column} = :id"

@@ -10,7 +10,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from celeriac.backends.buffer import BUFFER, PendingResultWrite
 from celeriac.backends.sql_tables import (
@@ -176,7 +176,7 @@ def write_result_unless_superseded(connection: sqlite.Connection, outcome: Pendi
     """Write an outcome, and return whether the ordering rules accepted it."""
     task_id, state, payload, run, keep_s = outcome
     line, generation, retries, deliveries = run
-    values: dict[str, Any] = {
+    values: dict[str, object] = {
         "task_id": escape_id_for_database(task_id),
         "state": escape_id_for_database(state),
         "ready": outcome.is_ready,

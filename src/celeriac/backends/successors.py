@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from celery.canvas import group, maybe_signature
+from celery.canvas import Signature, group, maybe_signature
 
 from celeriac.internals.celery import CHAIN, CHORD
 from celeriac.message import TaskMessage
@@ -21,7 +21,7 @@ class DownstreamTask(NamedTuple):
     group_index: int | None = None
 
 
-def first_tasks_of_canvas(signature: Any) -> list[Any]:
+def first_tasks_of_canvas(signature: Signature) -> list[Signature]:
     """Return the tasks that a signature sends first. Changing one of them changes the signature."""
     if isinstance(signature, CHAIN):
         signature.tasks = _as_signatures(signature.tasks)
@@ -64,7 +64,7 @@ def all_tasks_of_canvases(signatures: object) -> Iterator[Mapping[str, Any]]:
                 pending += map(parts.get, ("tasks", "header", "body"))
 
 
-def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
+def add_downstream_tasks_header(headers: dict[str, object], body: object) -> None:
     """List the rest of a task's chain in a header, for a worker that refuses to deserialize the body."""
     chain = body[2].get("chain") if isinstance(body, tuple) else None
     if not chain:
@@ -81,7 +81,7 @@ def add_downstream_tasks_header(headers: dict[str, Any], body: Any) -> None:
     )
 
 
-def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamTask]:
+def read_downstream_tasks_header(headers: Mapping[str, object]) -> list[DownstreamTask]:
     """Return the tasks that `add_downstream_tasks_header` listed. A malformed or inherited header lists none."""
     try:
         task_id, rows = json.loads(TaskMessage(headers=dict(headers)).successors or "")
@@ -90,6 +90,6 @@ def read_downstream_tasks_header(headers: Mapping[str, Any]) -> list[DownstreamT
         return []
 
 
-def _as_signatures(tasks: Iterable[Any]) -> list[Any]:
+def _as_signatures(tasks: Iterable[Any]) -> list[Signature]:
     # The members of a deserialized signature are plain dicts.
     return [maybe_signature(task) for task in tasks]

@@ -11,7 +11,7 @@ from celery.result import AsyncResult, GroupResult, ResultSet
 from kombu.utils.encoding import bytes_to_str
 
 from celeriac.backends.base import Payload, observing_timeout, timeout_error
-from celeriac.internals.backends import Backend
+from celeriac.internals.backends import Backend, OnResult, ResultRecord
 
 #: A task id and its result metadata.
 type FinishedResult = tuple[str, Any]
@@ -57,8 +57,8 @@ class WaitingBackend(Backend, SyncBackendMixin):
         timeout: float | None = None,
         interval: float | None = None,
         no_ack: bool = True,
-        on_interval: Callable[[], Any] | None = None,
-    ) -> dict[str, Any]:
+        on_interval: Callable[[], object] | None = None,
+    ) -> ResultRecord:
         """Wait for a task to finish, and return its metadata. `interval` limits the time between reads.
 
         Raises:
@@ -66,7 +66,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
         """
         self.require_results()
         if task_id in self.successes:
-            meta: dict[str, Any] = self.get_task_meta(task_id)
+            meta: ResultRecord = self.get_task_meta(task_id)
             return meta
         return next(
             meta for _, meta in self._wait_for_outcomes({task_id: ()}, timeout, interval, None, on_interval)
@@ -79,8 +79,8 @@ class WaitingBackend(Backend, SyncBackendMixin):
         timeout: float | None = None,
         interval: float | None = None,
         no_ack: bool = True,
-        on_message: Callable[[dict[str, Any]], Any] | None = None,
-        on_interval: Callable[[], Any] | None = None,
+        on_message: OnResult | None = None,
+        on_interval: Callable[[], object] | None = None,
     ) -> Iterator[FinishedResult]:
         """Yield each group member's id and metadata as it finishes. For a nested group, yield its members instead.
 
@@ -104,8 +104,8 @@ class WaitingBackend(Backend, SyncBackendMixin):
         timeout: float | None = None,
         interval: float | None = None,
         no_ack: bool = True,
-        on_message: Callable[[dict[str, Any]], Any] | None = None,
-        on_interval: Callable[[], Any] | None = None,
+        on_message: OnResult | None = None,
+        on_interval: Callable[[], object] | None = None,
         max_iterations: int | None = None,
     ) -> Iterator[FinishedResult]:
         """Yield each task's id and metadata as it finishes, pausing at most `max_iterations` times."""
@@ -119,8 +119,8 @@ class WaitingBackend(Backend, SyncBackendMixin):
         predecessors: Mapping[str, Sequence[str]],
         timeout: float | None,
         interval: float | None,
-        on_message: Callable[[dict[str, Any]], Any] | None,
-        on_interval: Callable[[], Any] | None,
+        on_message: OnResult | None,
+        on_interval: Callable[[], object] | None,
         max_pauses: int | None = None,
     ) -> Iterator[FinishedResult]:
         """Wait for the tasks in `predecessors`, which maps each task id to the ids of its predecessors."""
@@ -132,8 +132,8 @@ class WaitingBackend(Backend, SyncBackendMixin):
         predecessors: Mapping[str, Sequence[str]],
         timeout: float | None,
         interval: float | None,
-        on_message: Callable[[dict[str, Any]], Any] | None,
-        on_interval: Callable[[], Any] | None,
+        on_message: OnResult | None,
+        on_interval: Callable[[], object] | None,
         max_pauses: int | None,
     ) -> Generator[FinishedResult | None]:
         """Yield each task as it finishes, and None after each pause."""
@@ -193,7 +193,7 @@ class WaitingBackend(Backend, SyncBackendMixin):
                 found.append((task_id, failed[cause]))
         return found
 
-    def _find_finished_tasks(self, task_ids: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _find_finished_tasks(self, task_ids: list[str]) -> Iterator[tuple[str, ResultRecord]]:
         for task_id, payload in self.read_finished_results(task_ids):
             meta = self.decode_result(payload)
             # Failures are not cached, because a replay can turn them into successes.

@@ -11,10 +11,13 @@ from typing import Any, Self
 
 import psycopg
 from psycopg import conninfo, generators, sql
+from psycopg.abc import PQGen
 from psycopg.adapt import Transformer
 from psycopg.errors import error_from_result
 from psycopg.pq import ConnStatus, ExecStatus, Format, PGconn, PollingStatus, TransactionStatus
+from psycopg.pq.abc import PGconn as AbstractPGconn
 from psycopg.pq.abc import PGresult
+from psycopg.rows import TupleRow
 from psycopg.waiting import Ready
 
 from celeriac.connections.credentials import load_credential_provider
@@ -334,7 +337,7 @@ class AutocommitConnection(PostgresConnection):
             self.pgconn.send_query(b"ROLLBACK")
             self._wait_for_result()
 
-    def _deallocate(self, name: bytes | None) -> Generator[Any, Any]:
+    def _deallocate(self, name: bytes | None) -> PQGen[None]:
         # psycopg deallocates every statement after a DROP, an ALTER or a rollback to a savepoint, including ours.
         yield from super()._deallocate(name)
         if name is None:
@@ -357,7 +360,7 @@ class AutocommitConnection(PostgresConnection):
             self.needs_begin and self.autocommit and self.pgconn.transaction_status == TransactionStatus.IDLE
         )
 
-    def execute(self, *args: Any, **kwargs: Any) -> psycopg.Cursor[Any]:
+    def execute(self, *args: Any, **kwargs: Any) -> psycopg.Cursor[TupleRow]:
         if not self._must_begin():
             return super().execute(*args, **kwargs)
         with self.begin():
@@ -417,7 +420,7 @@ class AutocommitConnection(PostgresConnection):
                 break
         return results
 
-    def load_rows(self, result: PGresult) -> list[tuple[Any, ...]]:
+    def load_rows(self, result: PGresult) -> list[TupleRow]:
         """Return a result's rows as a cursor would."""
         if not result.ntuples:
             return []
@@ -475,7 +478,7 @@ def has_failed(result: PGresult) -> bool:
     return result.status not in (ExecStatus.TUPLES_OK, ExecStatus.COMMAND_OK)
 
 
-def _exchange_pipeline(pgconn: Any) -> Generator[Any, Any, list[PGresult]]:
+def _exchange_pipeline(pgconn: AbstractPGconn) -> PQGen[list[PGresult]]:
     """Send the queued requests, and return a result for each."""
     yield from generators.send(pgconn)
     results: list[PGresult] = []
@@ -539,7 +542,7 @@ def _fetch_credentials(url: PostgresUrl) -> dict[str, str]:
     raise psycopg.OperationalError(f"{name}.get_credentials must return (password,) or (user, password)")
 
 
-def _connect_to_any_host(url: PostgresUrl, credentials: dict[str, str], timeout_s: float) -> Any:
+def _connect_to_any_host(url: PostgresUrl, credentials: dict[str, str], timeout_s: float) -> AbstractPGconn:
     """Return a libpq connection. psycopg's own loop waits at least 2 s for each host, regardless of a deadline."""
     parameters = {**LIBPQ_DEFAULTS, **url.connect_arguments(), **credentials, "client_encoding": "utf8"}
     parameters = conninfo.conninfo_to_dict("", **parameters)
@@ -556,7 +559,7 @@ def _connect_to_any_host(url: PostgresUrl, credentials: dict[str, str], timeout_
     raise psycopg.OperationalError("\n".join(reversed(failures)))
 
 
-def _connect_to_host(address: str, server: _ServerState, timeout_s: float) -> Any:
+def _connect_to_host(address: str, server: _ServerState, timeout_s: float) -> AbstractPGconn:
     pgconn, started_at = PGconn.connect_start(address.encode()), time.monotonic()
     with ExitStack() as on_failure:
         on_failure.callback(pgconn.finish)

@@ -79,7 +79,7 @@ def borrow_session(engine: Engine) -> AbstractContextManager[SessionAndSchema]:
 
 
 def create_borrowing_engine(
-    url: PostgresUrl, owner: TableOwner, limits: PoolLimits, options: Mapping[str, Any]
+    url: PostgresUrl, owner: TableOwner, limits: PoolLimits, options: Mapping[str, object]
 ) -> Engine:
     """Return a fork-safe engine on which unqualified table names refer to the schema of `owner`.
 

@@ -72,7 +72,7 @@ class SchemaSurvey:
             "this release uses the schema celeriac, but an earlier one has created a second set of tables.",
             at=f"{url.at}, schema {self.default_schema}",
             fix="add ?schema=celeriac to the earlier release's URLs; "
-            "empty and drop the second set, as the manual's PostgreSQL reference describes",
+            'empty and drop the second set, as the changelog describes under "Earlier releases"',
             severity="warning",
         ).ending_with("The two releases do not share limits, blocked tasks, results or dead letters.")
 

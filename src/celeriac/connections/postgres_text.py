@@ -7,7 +7,6 @@ characters are stored unchanged, so that other clients can read them. The escape
 import codecs
 import re
 from functools import cache
-from typing import Any
 
 import psycopg
 from psycopg.abc import Buffer
@@ -53,7 +52,7 @@ class TextEscaper:
             # As with psycopg's own dumpers, the server infers the type of a parameter in text format.
             oid = psycopg.adapters.types["text"].oid if wire_format == Format.BINARY else 0
 
-            def dump(self, obj: Any) -> bytes:
+            def dump(self, obj: str) -> bytes:
                 if "\0" in obj:
                     raise psycopg.DataError("PostgreSQL text fields cannot contain NUL (0x00) bytes")
                 return escape(obj).encode()

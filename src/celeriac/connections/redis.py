@@ -22,7 +22,7 @@ CONNECT_TIMEOUT_S = 3.0
 ANSWER_TIMEOUT_S = 3.0
 
 
-def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | None = None) -> Redis:
+def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, object] | None = None) -> Redis:
     """Return a client that connects on first use, returns bytes and never retries a command.
 
     Args:
@@ -61,7 +61,7 @@ def open_redis(url: str, tag: str = "celeriac", options: Mapping[str, Any] | Non
         ) from error
 
 
-def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict[str, object]:
     """Return the broker's connection options that also apply to a store, which is none if it is on another server.
 
     Args:
@@ -90,7 +90,7 @@ def options_inherited_from_broker(url: str, settings: Mapping[str, Any]) -> dict
     return options
 
 
-def _connection_options_from_plan(url: str) -> dict[str, Any]:
+def _connection_options_from_plan(url: str) -> dict[str, object]:
     settings = celery_settings_for_store_url(url)
     # The result backend can be behind other Sentinels than the broker.
     results = settings.get("result_backend_transport_options") or {}

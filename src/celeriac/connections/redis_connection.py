@@ -2,7 +2,7 @@
 
 import math
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any
 
@@ -56,6 +56,8 @@ class DeadlineMixin:
 
     socket_timeout: float | None
     socket_connect_timeout: float | None
+    disconnect: Callable[[], None]
+    send_command: Callable[..., None]
     is_hurried = is_awaiting_reply = False
     _transfer_s = 0.0
 
@@ -79,7 +81,7 @@ class DeadlineMixin:
         finally:
             self.socket_connect_timeout = usual_s
 
-    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+    def send_packed_command(self, command: Iterable[bytes] | bytes | str, check_health: bool = True) -> None:
         base: Any = super()
         if socket_of_connection(self) is None:
             self.connect()

@@ -5,7 +5,6 @@ sorted set, and the janitor gives it a TTL when it has only a few minutes left. 
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from celeriac.connections.scripts import LuaScript
 
@@ -63,7 +62,7 @@ end
 """)
 
 
-def start_expiries(run: Callable[[LuaScript, Sequence[str], Sequence[Any]], Any], index: str) -> bool:
+def start_expiries(run: Callable[[LuaScript, Sequence[str], Sequence[str]], list[bytes]], index: str) -> bool:
     """Give a TTL to one batch of the keys that are near their deadline, and return whether more may remain."""
     keys = [key.decode() for key in run(_FIND_DUE, [index], ())]
     if keys:

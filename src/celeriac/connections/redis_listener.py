@@ -10,9 +10,9 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from typing import Any
 
 from redis import exceptions
+from redis.connection import ConnectionPool
 
 from celeriac.connections.redis_subscriber import Subscriber
 from celeriac.system.polling import wait_until_readable
@@ -26,7 +26,7 @@ _RECONNECT_S = 1.0
 logger = logging.getLogger(__name__)
 
 
-def repeat_in_thread(step: Callable[[], None], work: Collection[Any], running: threading.Lock) -> None:
+def repeat_in_thread(step: Callable[[], None], work: Collection[object], running: threading.Lock) -> None:
     """Repeat `step` until `work` is empty, unless a thread that holds `running` is doing so already."""
 
     def run() -> None:
@@ -46,7 +46,7 @@ def repeat_in_thread(step: Callable[[], None], work: Collection[Any], running: t
 class ResultListener:
     """Passes published results to callbacks, while any thread is in `wait`."""
 
-    def __init__(self, pool: Any) -> None:
+    def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool  # A Sentinel connection refers to its pool only weakly.
         self._changes: deque[tuple[Collection[bytes], Callback, bool]] = deque()
         self._followers: set[threading.Event] = set()

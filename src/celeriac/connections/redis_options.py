@@ -1,7 +1,6 @@
 """The connection options that all Redis clients share. Importing this does not import redis."""
 
 from collections.abc import Mapping
-from typing import Any
 
 lazy import redis
 lazy from redis import backoff
@@ -17,7 +16,7 @@ SENTINEL_TIMEOUT_S = 2.0
 DISCOVERY_OPTIONS = ("address_remap", "master_name", "min_other_sentinels", "sentinel_kwargs")
 
 
-def sentinel_connection_options(overrides: Mapping[str, Any] | None) -> dict[str, Any]:
+def sentinel_connection_options(overrides: Mapping[str, object] | None) -> dict[str, object]:
     """Return the connection arguments for a Sentinel.
 
     With redis-py's defaults (retries and no timeout), every connection would wait for a Sentinel that is down.

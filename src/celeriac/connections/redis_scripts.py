@@ -5,20 +5,22 @@ from functools import partial
 from typing import Any
 
 from redis import exceptions
+from redis.connection import ConnectionPool
 
 from celeriac.connections.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
 from celeriac.connections.resp import Argument, encode_command
 from celeriac.connections.scripts import EncodedScriptKeys, LuaScript, encode_script_call
 from celeriac.internals.redis_connection import create_unpooled_connection
 from celeriac.system.forks import reset_after_fork, reset_if_forked
+lazy from celeriac.connections.redis_connection import DeadlineMixin
 
 
 class ScriptRunner:
     """Runs scripts on connections that have a pool's settings but are not part of it. It is thread-safe."""
 
-    def __init__(self, pool: Any) -> None:
+    def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool
-        self._idle: list[Any] = []
+        self._idle: list[DeadlineMixin] = []
         reset_after_fork(self, ScriptRunner._drop_connections_after_fork)
 
     def run(

@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any
 
 from redis import SSLConnection
+from redis.connection import ConnectionPool
 from redis.exceptions import RedisError
 
 from celeriac.connections.idle import IdleTimer
@@ -34,7 +35,7 @@ _KNOWN_MODULES = ("builtins", "abc", "redis.", "kombu.transport.redis", "celeria
 
 
 class _SharedConnection:
-    def __init__(self, key: Hashable, pool: Any) -> None:
+    def __init__(self, key: Hashable, pool: ConnectionPool) -> None:
         self.key = key
         # A Sentinel connection refers to its pool only weakly.
         self.pool = pool
@@ -127,7 +128,7 @@ def is_idle_connection_usable(connection: Any) -> bool:
         return False
 
 
-def _wait_for_turn(key: Hashable, pool: Any) -> _SharedConnection:
+def _wait_for_turn(key: Hashable, pool: ConnectionPool) -> _SharedConnection:
     sharing, thread = _sharing.get(), threading.get_ident()
     while True:
         shared = sharing.connections.get(key)
@@ -157,7 +158,7 @@ def _key_and_settings(pool: Any) -> tuple[Hashable, Any]:
     return known
 
 
-def _session_key(pool: Any) -> Hashable:
+def _session_key(pool: ConnectionPool) -> Hashable:
     kind, arguments = pool.connection_class, pool.connection_kwargs
     if not isinstance(kind, type) or not all(
         base.__module__.startswith(_KNOWN_MODULES) for base in kind.__mro__

@@ -4,9 +4,10 @@ import socket
 import time
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from redis import exceptions
+from redis.connection import ConnectionPool
 
 from celeriac.connections.resp import encode_command
 from celeriac.connections.scripts import split_into_requests
@@ -35,7 +36,7 @@ class Subscriber:
     rereads whatever it may have missed.
     """
 
-    def __init__(self, pool: Any) -> None:
+    def __init__(self, pool: ConnectionPool) -> None:
         self._connection = create_unpooled_connection(pool)
         self._names: dict[str, set[bytes]] = {"SUBSCRIBE": set(), "PSUBSCRIBE": set()}
         self._received: list[Publication] = []

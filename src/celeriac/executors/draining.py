@@ -3,6 +3,7 @@
 Celery stops remote control before that wait, so only SIGQUIT or SIGKILL could end a hung task.
 """
 
+from collections.abc import Mapping
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, override
@@ -12,8 +13,10 @@ from celery.utils.collections import AttributeDict
 from celery.worker import state
 from celery.worker.consumer.control import Control
 from celery.worker.control import Panel
+from kombu.message import Message
 
 from celeriac.internals.worker import snapshot_request_set
+from celeriac.protocols import Worker
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.pool_process import SLOT
 
@@ -40,7 +43,7 @@ class DrainingControl(bootsteps.StartStopStep):
     # Steps stop in reverse order, and the consumer is always the first. `Shutdown` may wait for the tasks.
     requires: Any = ("celeriac.executors.stopping:Shutdown",)
 
-    def __init__(self, worker: Any, **options: Any) -> None:
+    def __init__(self, worker: Worker, **options: Any) -> None:
         super().__init__(worker, **options)
         self._worker = worker
         self._connection: Any = None
@@ -53,7 +56,7 @@ class DrainingControl(bootsteps.StartStopStep):
         )
 
     @override
-    def stop(self, worker: Any) -> None:
+    def stop(self, worker: Worker) -> None:
         """Start listening, because the worker is about to wait for the pool."""
         SLOT.set_draining(is_draining=True)
         control = worker.consumer.blueprint.steps.get(Control.name)
@@ -61,7 +64,7 @@ class DrainingControl(bootsteps.StartStopStep):
             signals.worker_shutdown.connect(self._stop_listening)
             self._loop.start()
 
-    def _stop_listening(self, **_: Any) -> None:
+    def _stop_listening(self, **_: object) -> None:
         self._loop.stop(timeout_s=1.0)
 
     def _receive_commands(self) -> float | None:
@@ -86,7 +89,7 @@ class DrainingControl(bootsteps.StartStopStep):
         panel_state = AttributeDict(app=app, hostname=hostname, consumer=consumer, tset=snapshot_request_set)
         node = app.control.mailbox.Node(hostname, panel_state, self._connection.default_channel, handlers)
 
-        def on_command(body: Any, message: Any) -> None:
+        def on_command(body: Mapping[str, object], message: Message) -> None:
             try:
                 if body.get("method") in handlers:
                     node.handle_message(body, message)

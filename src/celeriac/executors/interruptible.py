@@ -5,16 +5,18 @@ from collections.abc import Iterator
 from typing import Any
 
 from celery import Celery
+lazy from celery.concurrency.base import BasePool
 
 from celeriac.errors import PlanError
 from celeriac.executors.time_limits import list_task_names, may_task_be_routed_to_queues
 from celeriac.plan import Plan, Policy, Unique, pool_with_profile_defaults
 from celeriac.plan.executors import ExecutorCapabilities, executor_named
+from celeriac.protocols import BoundTask
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.tasks.stages import policy_of
 
 
-def can_interrupt(executor: ExecutorCapabilities, task: Any) -> bool:
+def can_interrupt(executor: ExecutorCapabilities, task: BoundTask) -> bool:
     """Return whether an executor can stop a running task."""
     return executor.can_interrupt(is_async=is_async_function(task.run))
 
@@ -22,7 +24,7 @@ def can_interrupt(executor: ExecutorCapabilities, task: Any) -> bool:
 class GreenPoolProxy:
     """A gevent or eventlet pool whose `terminate_job` does not wait for the task to end, as eventlet's would."""
 
-    def __init__(self, pool: Any) -> None:
+    def __init__(self, pool: BasePool) -> None:
         self._pool = pool
 
     def __getattr__(self, name: str) -> Any:

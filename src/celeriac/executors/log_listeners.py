@@ -32,12 +32,12 @@ class InheritedListeners:
                 continue  # Other queues, such as that of `multiprocessing`, still lead to the worker's listener.
             self._listeners.append(listener)
 
-    def restart(self, **_: Any) -> None:
+    def restart(self, **_: object) -> None:
         """Start the listeners that the application's own `worker_process_init` handlers have not started."""
         for listener in filter(_has_lost_thread, self._listeners):
             restart_listener(listener)
 
-    def flush(self, **_: Any) -> None:
+    def flush(self, **_: object) -> None:
         """Wait for the remaining records, because a slot exits without running `atexit` functions."""
         for listener in self._listeners:
             thread = thread_of_listener(listener)

@@ -25,12 +25,13 @@ from celeriac.flow.permits.leases import validity_s
 from celeriac.internals.configuration import is_set
 from celeriac.internals.worker import snapshot_request_set
 from celeriac.plan.executors import executor_of_pool_class
+from celeriac.protocols import Worker
 from celeriac.system.loops import BackgroundLoop
 from celeriac.system.running_tasks import RUNNING
 from celeriac.tasks.stages import policy_of
 from celeriac.transports.driver import LeaseStatus, channel_extensions_or_default
 from celeriac.transports.lease_timing import LeaseTiming
-from celeriac.worker.request import TAKEN_OVER
+from celeriac.worker.request import TAKEN_OVER, Request
 from celeriac.worker.run_ids import Runs
 from celeriac.worker.run_log import run_log_of
 
@@ -53,14 +54,14 @@ _ASK_EVERY_S = 3.0
 class ConsumingPool(Protocol):
     """A pool that fetches messages itself, instead of through the worker's consumer."""
 
-    def lease_status(self, request: Any) -> LeaseStatus:
+    def lease_status(self, request: Request) -> LeaseStatus:
         """Return the status of the lease on a running task's message."""
 
 
 class _Loss(NamedTuple):
     """A reason to stop a task. `cause` goes into its event, and `why` into the log."""
 
-    request: Any
+    request: Request
     cause: str
     why: str
     grace_s: float
@@ -69,7 +70,7 @@ class _Loss(NamedTuple):
 class LeaseGuard(bootsteps.StartStopStep):
     """The worker bootstep that renews the pool's permits, and stops the tasks that lose a permit or their message."""
 
-    def __init__(self, worker: Any, **options: Any) -> None:
+    def __init__(self, worker: Worker, **options: Any) -> None:
         super().__init__(worker, **options)
         self._worker = worker
         flow = flow_of(worker.app)
@@ -79,25 +80,25 @@ class LeaseGuard(bootsteps.StartStopStep):
         self._permits = flow.leases
         self._permits.share_with_children()
         #: When to kill each task that has been terminated.
-        self._kill_at: dict[Any, float] = {}
+        self._kill_at: dict[Request, float] = {}
         #: The same for the processes that hold an expiring permit although their task was revoked or cancelled.
         self._abandoned: dict[HeldPermit, float] = {}
         #: When to stop the holder of each expiring permit, unless the permit is renewed first.
         self._stop_at: dict[HeldPermit, float] = {}
         self._checked_at, self._is_near_expiry = time.monotonic(), False
         #: The tasks that another worker had started at the last check, and those for which two checks have agreed.
-        self._suspected: WeakSet[Any] = WeakSet()
-        self._started_elsewhere: WeakSet[Any] = WeakSet()
+        self._suspected: WeakSet[Request] = WeakSet()
+        self._started_elsewhere: WeakSet[Request] = WeakSet()
         #: The tasks that may have blocked the main process. Their crashes count, or they could be stopped forever.
-        self._blocking: WeakSet[Any] = WeakSet()
+        self._blocking: WeakSet[Request] = WeakSet()
         #: The tasks whose messages the broker has taken back. Their run ids are removed, because they are alive.
-        self._orphaned: WeakSet[Any] = WeakSet()
+        self._orphaned: WeakSet[Request] = WeakSet()
         # It never waits for a server, unlike the threads that renew.
         self._loop = BackgroundLoop("lost-leases", self._check, validity_s() * _CHECK_EVERY)
         self._asking = BackgroundLoop("redeliveries", self._find_tasks_started_elsewhere, _ASK_EVERY_S)
 
     @override
-    def start(self, worker: Any) -> None:
+    def start(self, worker: Worker) -> None:
         """Start the loops. They run until the process exits, because a stopping worker still has running tasks."""
         app, pool = worker.app, worker.pool
         self._executor = executor_of_pool_class(type(pool))
@@ -178,7 +179,7 @@ class LeaseGuard(bootsteps.StartStopStep):
             elif not status.length_s:
                 self._asking.start()
 
-    def _remove_run_id(self, request: Any) -> None:
+    def _remove_run_id(self, request: Request) -> None:
         self._orphaned.add(request)
         if request not in self._blocking:
             stop = run_log_of(self._worker.app).record_stop
@@ -186,7 +187,7 @@ class LeaseGuard(bootsteps.StartStopStep):
                 target=stop, args=(request.message,), name="celeriac-run-id", daemon=True
             ).start()
 
-    def _endangered_requests(self) -> Iterator[tuple[Any, LeaseStatus]]:
+    def _endangered_requests(self) -> Iterator[tuple[Request, LeaseStatus]]:
         """Yield the running tasks whose message may soon be delivered again, or has been."""
         for request in snapshot_request_set(state.active_requests):
             if request.acknowledged or not request.task.acks_late:
@@ -227,7 +228,7 @@ class LeaseGuard(bootsteps.StartStopStep):
         # The broker may be unreachable.
         threading.Thread(target=request.finish_interrupted, name="celeriac-requeue", daemon=True).start()
 
-    def _identify(self, request: Any) -> tuple[int, int | None]:
+    def _identify(self, request: Request) -> tuple[int, int | None]:
         return id(request.delivery_info), request.worker_pid if self._has_processes else None
 
     def _send_signal(self, request: Any, number: int) -> None:
@@ -242,7 +243,7 @@ class LeaseGuard(bootsteps.StartStopStep):
             pool.terminate_job(pid, number)
 
 
-def _request_holding(held: HeldPermit) -> Any:
+def _request_holding(held: HeldPermit) -> Request | None:
     """Return the request of the task that holds a permit. In a pool process, it may have called that task inline."""
     is_in_child = held.pid != os.getpid()
     for request in snapshot_request_set(state.active_requests):

@@ -5,6 +5,7 @@ import socket
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
+from ssl import SSLSocket
 from typing import Any
 
 _CONNECT_TIMEOUT_S = 2.0
@@ -13,7 +14,7 @@ _CONNECT_TIMEOUT_S = 2.0
 def renew_tls_sockets(holders: Iterable[dict[str, Any]]) -> None:
     """Replace each TLS socket among some objects' attributes, because two processes cannot continue one session."""
     encrypted = getattr(sys.modules.get("ssl"), "SSLSocket", ())
-    renewed: dict[Any, Any] = {}
+    renewed: dict[SSLSocket, SSLSocket] = {}
     for attributes in holders:
         for name, old in list(attributes.items()):
             if issubclass(type(old), encrypted) and not old.server_side:
@@ -24,7 +25,7 @@ def renew_tls_sockets(holders: Iterable[dict[str, Any]]) -> None:
                     renewed[renewed[old]] = renewed[old]
 
 
-def _reconnect(old: Any) -> Any:
+def _reconnect(old: SSLSocket) -> SSLSocket:
     with socket.socket(old.family) as plain:
         plain.settimeout(_CONNECT_TIMEOUT_S)
         plain.connect(old.getpeername())
@@ -33,7 +34,7 @@ def _reconnect(old: Any) -> Any:
     return new
 
 
-def unencrypted_streams(holders: Iterable[dict[str, Any]]) -> list[Any]:
+def unencrypted_streams(holders: Iterable[dict[str, object]]) -> list[object]:
     """Return the files and the plain sockets among some objects' attributes."""
     encrypted = getattr(sys.modules.get("ssl"), "SSLSocket", ())
     parts = [part for attributes in holders for part in attributes.values()]

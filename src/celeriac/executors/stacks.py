@@ -14,9 +14,10 @@ import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, NamedTuple
 
 from celery.worker import state
+lazy from celery.concurrency.base import BasePool
 
 from celeriac.internals.worker import snapshot_request_set
 from celeriac.system.forks import no_fork
@@ -49,7 +50,7 @@ def install_stack_dump_handler() -> None:
         faulthandler.register(_SIGNAL, _dump_file, all_threads=False)
 
 
-def running_task_stack(pool: Any, task_id: str) -> str | None:
+def running_task_stack(pool: BasePool, task_id: str) -> str | None:
     """Return a running task's stack, formatted like a traceback, or None if it is unavailable."""
     pid = _pid_running_task(pool, task_id)
     frames = (
@@ -60,7 +61,7 @@ def running_task_stack(pool: Any, task_id: str) -> str | None:
     return _format_stack(frames) if frames else None
 
 
-def _pid_running_task(pool: Any, task_id: str) -> int | None:
+def _pid_running_task(pool: BasePool, task_id: str) -> int | None:
     for slot in getattr(pool, "slots", ()):  # only the `processes` executor has slots
         run = slot.current_run()
         if run is not None and run.task_id == task_id:

@@ -11,13 +11,14 @@ from celeriac.errors import PlanError
 from celeriac.plan import Plan, pool_with_profile_defaults
 from celeriac.plan.executors import TIME_LIMITS, ExecutorCapabilities, executor_named, executor_of_pool_class
 from celeriac.plan.time_limits import time_limit_from_setting
+from celeriac.protocols import BoundTask, WorkerConsumer
 from celeriac.tasks.coroutines import is_async_function
 from celeriac.units import format_names
 
 _MAX_NAMES = 5
 
 
-def enforces(executor: ExecutorCapabilities, limit: str, task: Any) -> bool:
+def enforces(executor: ExecutorCapabilities, limit: str, task: BoundTask) -> bool:
     """Return whether an executor enforces one of `TIME_LIMITS` on a task."""
     return executor.enforces(limit, is_async=is_async_function(task.run))
 
@@ -45,7 +46,7 @@ def longest_time_limit_in_app(plan: Plan, app: Celery, pool: str) -> timedelta |
     return max(filter(None, map(time_limit_from_setting, limits)), default=None)
 
 
-def longest_hold_s(plan: Plan, consumer: Any, queues: Collection[str]) -> float:
+def longest_hold_s(plan: Plan, consumer: WorkerConsumer, queues: Collection[str]) -> float:
     """Return how long a worker may leave a message unacknowledged, which is infinite if a task has no time limit.
 
     Args:
@@ -55,7 +56,7 @@ def longest_hold_s(plan: Plan, consumer: Any, queues: Collection[str]) -> float:
     """
     executor, options = executor_of_pool_class(type(consumer.pool)), consumer.pool.options
 
-    def longest_run_s(task: Any) -> float:
+    def longest_run_s(task: BoundTask) -> float:
         for key, option in (("time_limit", "timeout"), ("soft_time_limit", "soft_timeout")):
             limit = time_limit_from_setting(getattr(task, key) or options.get(option))
             if limit and enforces(executor, key, task):
@@ -72,10 +73,10 @@ def longest_hold_s(plan: Plan, consumer: Any, queues: Collection[str]) -> float:
 
 def _tasks_and_scheduled_limits(
     plan: Plan, app: Celery, queues: Collection[str]
-) -> tuple[list[Any], list[Any]]:
+) -> tuple[list[BoundTask], list[object]]:
     """Return the tasks that may reach some queues, and the time limits that schedules give to their calls."""
     scheduled = {item.task for item in plan.schedules.values() if item.queue in queues}
-    limits: list[Any] = []
+    limits: list[object] = []
     for entry in app.conf.beat_schedule.values():
         options, task = entry.get("options") or {}, app.tasks.get(entry.get("task"))
         if (queue := options.get("queue")) is None:
@@ -143,7 +144,7 @@ def list_task_names(names: list[str]) -> str:
     return listed
 
 
-def may_task_be_routed_to_queues(app: Any, task: Any, queues: Collection[str]) -> bool:
+def may_task_be_routed_to_queues(app: Celery, task: Any, queues: Collection[str]) -> bool:
     """Return whether the app's routes may send a task to one of the queues."""
     options = {"queue": task.queue} if getattr(task, "queue", None) else {}
     try:

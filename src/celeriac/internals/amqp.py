@@ -7,9 +7,10 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, override
+from typing import Any, Protocol, override
 
 from amqp import spec
+from amqp.basic_message import Message as AmqpMessage
 from amqp.exceptions import ChannelError, error_for_code
 from amqp.transport import TCPTransport
 from kombu.transport import pyamqp
@@ -44,7 +45,7 @@ class BufferedTcpTransport(TCPTransport):
         super().__init__(*args, **kwargs)
         self._write_lock = threading.Lock()
 
-    def write(self, s: Any) -> None:
+    def write(self, s: bytes) -> None:
         # py-amqp has a lock for its own frames, which messages that `_FrameWriteBuffer` writes bypass.
         with self._write_lock:
             super().write(s)
@@ -97,7 +98,7 @@ class BufferedTcpTransport(TCPTransport):
             self._received, self._offset = self._read_buffer + self._received[self._offset :], 0
             self._read_buffer = b""
 
-    def _read(self, n: int, initial: bool = False, *_: Any, **__: Any) -> bytes:
+    def _read(self, n: int, initial: bool = False, *_: object, **__: object) -> bytes:
         self._take_back_partial_frame()
         end = self._offset + n
         while len(self._received) < end:
@@ -220,6 +221,21 @@ class Connection(pyamqp.Connection):
                 self.drain_events(timeout=0)
 
 
+#: A message and its arguments for `basic_publish`.
+type AddressedMessage = tuple[AmqpMessage, Mapping[str, Any]]
+
+
+class DeliveredMessage(Protocol):
+    """py-amqp's message as the server has delivered it. Its properties are also attributes."""
+
+    body: bytes
+    properties: dict[str, Any]
+    delivery_info: dict[str, Any]
+
+    @property
+    def headers(self) -> dict[str, Any] | None: ...
+
+
 class Message(FastJsonDecodeMixin, pyamqp.Message):
     """kombu's AMQP message, with faster JSON decoding."""
 
@@ -235,7 +251,7 @@ class ReopenableChannel(pyamqp.Channel):
         with self.connection.apply_reply_timeout():
             return super().wait(*args, **kwargs)
 
-    def publish_messages_buffered(self, messages: Iterable[tuple[Any, Mapping[str, Any]]]) -> None:
+    def publish_messages_buffered(self, messages: Iterable[AddressedMessage]) -> None:
         """Publish messages, each with its `basic_publish` arguments, in few writes and without waiting for replies.
 
         Incoming frames, such as confirmations and notices that the connection is blocked, are processed between
@@ -289,7 +305,7 @@ class ReopenableChannel(pyamqp.Channel):
         if consumer_tag not in (self.no_ack_consumers or ()):
             self.write_nack(delivery_tag)
 
-    def reopen(self, connection: Any) -> None:
+    def reopen(self, connection: Connection) -> None:
         """Open the channel on another connection. The caller must restart its consumers."""
         number = connection._get_free_channel_id()
         self._pending.clear()
@@ -336,7 +352,7 @@ class NonBlockingPassiveDeclare(pyamqp.Channel):
     read, and `on_done` is then called.
     """
 
-    def __init__(self, connection: Any, queue: str, on_done: Callable[[], None]) -> None:
+    def __init__(self, connection: Connection, queue: str, on_done: Callable[[], None]) -> None:
         super().__init__(connection)
         self.started_at = time.monotonic()
         self.is_done = False
@@ -376,7 +392,7 @@ class ReconnectableTransport(pyamqp.Transport):
         client.declared_entities.clear()
         connection.client = client
 
-    def drop_connection(self, connection: Any) -> None:
+    def drop_connection(self, connection: Connection) -> None:
         """Drop a connection without the closing handshake."""
         super()._collect(connection)
 
@@ -390,14 +406,14 @@ class ReconnectableTransport(pyamqp.Transport):
         super()._collect(connection)
 
     @override
-    def _collect(self, connection: Any) -> None:
+    def _collect(self, connection: Connection) -> None:
         self.drop_connection(connection)
 
 
 class _FrameWriteBuffer:
     """Frames that are written to the socket in one call."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._frames: list[bytes] = []
         self._bytes = 0

@@ -20,7 +20,7 @@ from typing import Any, Literal, NewType, TypeAliasType, TypeVar, TypeVarTuple, 
 _QUALIFIERS = (typing.Annotated, typing.Final, typing.NotRequired, typing.ReadOnly, typing.Required)
 
 
-def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of a function. Pass its annotations to `evaluate_annotation` before using them.
 
     Raises:
@@ -44,7 +44,7 @@ def evaluate_annotation(annotation: object, owner: object = None) -> Any:
         return Any
 
 
-def parameter_types(function: Callable[..., Any]) -> dict[str, Any]:
+def parameter_types(function: Callable[..., object]) -> dict[str, Any]:
     """Return the types of a function's annotated parameters, and that of its result under the name "return"."""
     signature = signature_of(function)
     annotations = {name: each.annotation for name, each in signature.parameters.items()}
@@ -75,7 +75,7 @@ def field_types(annotation: Any) -> dict[str, Any]:
     return types
 
 
-def make_annotations_readable(function: Callable[..., Any]) -> None:
+def make_annotations_readable(function: Callable[..., object]) -> None:
     """Keep `inspect.signature` from raising for a function or for those that it wraps, because Celery calls that.
 
     Annotations that raise an error are replaced with forward references, which can still be evaluated later.

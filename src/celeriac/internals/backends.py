@@ -3,9 +3,10 @@
 import time
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any, override
+from typing import Any, NotRequired, TypedDict, override
 
 from celery import Celery, states
+from celery.app.task import Context
 from celery.backends import base as stock
 from kombu import compression
 
@@ -13,12 +14,27 @@ from celeriac.fast_paths import tracer
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
 from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.python import cached_property
+from celeriac.protocols import TaskRequest
 
 #: The prefix of a compressed result. It is followed by the compression format and a NUL byte.
 _COMPRESSED = b"\0celery-compressed\0"
 
 
-def compress_result(payload: Any, method: str) -> bytes:
+class ResultRecord(TypedDict):
+    """What Celery stores about a task, and calls its metadata. Celeriac and `result_extended` add further fields."""
+
+    status: str
+    #: The return value, an exception or a custom state's information.
+    result: object
+    task_id: NotRequired[str]
+    traceback: NotRequired[str | None]
+
+
+#: The `on_message` of `result.get`.
+type OnResult = Callable[[ResultRecord], object]
+
+
+def compress_result(payload: bytes | str, method: str) -> bytes:
     """Compress an encoded result with a method from kombu's registry, and prefix it with the format."""
     body, content_type = compression.compress(payload, method)
     return b"".join((_COMPRESSED, content_type.encode(), b"\0", body))
@@ -53,7 +69,12 @@ class Backend(stock.Backend):
         return self._cache
 
     def serialize_result_record(
-        self, task_id: str, result: Any, state: str, traceback: str | None, request: Any
+        self,
+        task_id: str,
+        result: object,
+        state: str,
+        traceback: str | None,
+        request: TaskRequest | Context | None,
     ) -> Any:
         """Serialize a task's result record with the app's serializer, without compressing it."""
         meta = {**self.build_result_record(result, state, traceback, request), "task_id": task_id}
@@ -72,7 +93,7 @@ class Backend(stock.Backend):
         return FastSettingReader(self.app, "result_extended")
 
     def build_result_record(
-        self, result: Any, state: str, traceback: str | None, request: Any
+        self, result: object, state: str, traceback: str | None, request: TaskRequest | Context | None
     ) -> dict[str, Any]:
         """Return Celery's record of a task's state."""
         if state == states.SUCCESS and self._has_plain_records and not self._is_extended():

@@ -4,7 +4,7 @@ import inspect
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache, partial, wraps
 from itertools import takewhile
 from types import FrameType
@@ -13,10 +13,12 @@ from typing import Any
 from celery import Celery, _state
 from celery import canvas as stock
 from celery.app import base
+from celery.app.amqp import AMQP
 from celery.app.annotations import resolve_all
 from celery.app.task import Context, Task
-from celery.canvas import _chain, _chord
+from celery.canvas import Signature, _chain, _chord
 from celery.schedules import crontab
+from celery.utils.dispatch.signal import Signal
 from kombu.utils.objects import cached_property
 
 from celeriac.internals.annotations import make_annotations_readable, parameter_types
@@ -137,12 +139,12 @@ def set_original_days_of_month(cron: crontab, days: str) -> None:
     vars(cron)["_orig_day_of_month"] = days
 
 
-def tasks_bound_so_far(app: Any) -> list[Any]:
+def tasks_bound_so_far(app: Celery) -> list[Any]:
     """Return the tasks that the app has bound so far. The public `app.tasks` would finalize the app."""
     return list(app._tasks.values())
 
 
-def is_task_bound(app: Any, name: str) -> bool:
+def is_task_bound(app: Celery, name: str) -> bool:
     """Return whether the app has bound a task with this name so far, without finalizing the app."""
     return name in app._tasks
 
@@ -196,7 +198,7 @@ def validates_with_pydantic(task: Any) -> bool:
     return task._dump_pydantic_arguments is not None
 
 
-def task_registry(app: Any) -> Any:
+def task_registry(app: Celery) -> Any:
     """Return the app's task registry. The public `app.tasks` would finalize the app."""
     return app._tasks
 
@@ -206,7 +208,7 @@ def clear_cached_send_options(task: Any) -> None:
     task._exec_options = None
 
 
-def clear_cached_pool_and_backend(app: Any) -> None:
+def clear_cached_pool_and_backend(app: Celery) -> None:
     """Make the app create a new connection pool and result backend. Code that holds the old ones can still use them."""
     app._pool = None
     # The rpc backend has one reply queue per thread, and a second consumer would take the results of the first.
@@ -215,12 +217,12 @@ def clear_cached_pool_and_backend(app: Any) -> None:
         app._local = threading.local()
 
 
-def has_used_broker(app: Any) -> bool:
+def has_used_broker(app: Celery) -> bool:
     """Return whether the app has routed a task, or prepared to publish or consume."""
     return app._pool is not None or app.amqp._producer_pool is not None or "queues" in vars(app.amqp)
 
 
-def copy_amqp_options_and_queues(old: Any, new: Any) -> None:
+def copy_amqp_options_and_queues(old: AMQP, new: AMQP) -> None:
     """Copy the options and queues that a program has set on one `app.amqp` to another."""
     for name, value in vars(old).items():
         is_cached = isinstance(getattr(type(old), name, None), cached_property)
@@ -235,7 +237,7 @@ def copy_amqp_options_and_queues(old: Any, new: Any) -> None:
         new.queues.select(list(old.queues._consume_from))
 
 
-def disconnect_app(app: Any) -> None:
+def disconnect_app(app: Celery) -> None:
     """Close the app's connections and drop its backends. Also drop the tracers, which refer to the old backend."""
     for pool in (app.amqp._producer_pool, app._pool):
         if pool is not None:
@@ -249,7 +251,7 @@ def disconnect_app(app: Any) -> None:
         task.__trace__ = None
 
 
-def signal_receivers(signal: Any) -> list[object]:
+def signal_receivers(signal: Signal) -> list[object]:
     """Return the receivers of a Celery signal, for all senders."""
     receivers = (item() if isinstance(item, weakref.ref) else item for _, item in tuple(signal.receivers))
     return [receiver for receiver in receivers if receiver is not None]
@@ -305,12 +307,12 @@ def tolerate_unresolved_annotations() -> None:
     if read_annotations.__module__ == __name__:
         return
 
-    def read_tolerantly(function: Callable[..., Any]) -> Any:
+    def read_tolerantly(function: Callable[..., object]) -> Mapping[str, object]:
         make_annotations_readable(function)
         return read_annotations(function)
 
     @wraps(add_validation)
-    def validate_known_types(app: Celery, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    def validate_known_types(app: Celery, function: Callable[..., object], *args: Any, **options: Any) -> Any:
         make_annotations_readable(function)
 
         @wraps(function)
@@ -326,7 +328,7 @@ def tolerate_unresolved_annotations() -> None:
 
 
 @lru_cache(maxsize=4096)
-def find_pydantic_result_dumper(function: Callable[..., Any]) -> Callable[[Any], Any] | None:
+def find_pydantic_result_dumper(function: Callable[..., object]) -> Callable[[Any], Any] | None:
     """Return what `pydantic=True` does to the return value of a task's function, or None without that option.
 
     Celery keeps the option's settings only in the closure of its wrapper.
@@ -373,7 +375,7 @@ def own_backend_of(task: Any) -> object | None:
     return task._backend if isinstance(declared, property) else declared
 
 
-def is_called_as_function(errback: Any) -> bool:
+def is_called_as_function(errback: Signature) -> bool:
     """Return whether Celery passes the request, the exception and the traceback to an errback, without a message."""
     header = getattr(errback.type, "__header__", None)
     if header is None or isinstance(header, partial):

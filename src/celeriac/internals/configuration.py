@@ -113,7 +113,7 @@ def call_when_configured(app: Any, function: Callable[[], None]) -> Callable[[],
     is_called = False
     failure: Exception | None = None
 
-    def call_once(**_: Any) -> None:
+    def call_once(**_: object) -> None:
         nonlocal is_called, failure
         with lock:
             if is_called:
@@ -155,7 +155,7 @@ def track_configuration_handlers(app: Any) -> None:
     app.on_after_configure.connect(_note_called_handlers, weak=False)
 
 
-def _note_called_handlers(sender: Any, **_: Any) -> None:
+def _note_called_handlers(sender: Any, **_: object) -> None:
     signal = sender.on_after_configure
     signal.celeriac_called = [_note_called_handlers, *signal._live_receivers(sender)]
 
@@ -178,7 +178,7 @@ def call_later_configuration_handlers(app: Any) -> None:
     imported, or when the app is finalized.
     """
 
-    def call_remaining_handlers(**_: Any) -> None:
+    def call_remaining_handlers(**_: object) -> None:
         if not signals.import_modules.disconnect(call_remaining_handlers, sender=app):
             return
         remaining = Signal(name="app.on_after_configure")
@@ -222,7 +222,7 @@ class ChangeNotifyingDict(dict[str, Any]):
         super().__init__(items)
         self._on_change = on_change
 
-    def __setitem__(self, key: str, value: Any) -> None:
+    def __setitem__(self, key: str, value: object) -> None:
         super().__setitem__(key, value)
         self._on_change()
 

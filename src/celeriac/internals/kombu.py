@@ -6,11 +6,14 @@ from typing import Any, override
 
 from kombu import messaging
 from kombu.connection import Connection
+from kombu.entity import Queue
+from kombu.message import Message
+from kombu.messaging import Producer as KombuProducer
 from kombu.pools import ProducerPool
 from kombu.resource import Resource
 
 
-def queue_of_delivery(consumer: Any, message: Any) -> Any:
+def queue_of_delivery(consumer: Any, message: Message) -> Queue | None:
     """Return the queue from which a consumer received a message, or None if it no longer consumes that queue.
 
     RabbitMQ identifies a delivery's source only by its consumer tag.
@@ -22,7 +25,7 @@ def queue_of_delivery(consumer: Any, message: Any) -> Any:
     return None
 
 
-def mark_acked_without_notifying_broker(message: Any) -> None:
+def mark_acked_without_notifying_broker(message: Message) -> None:
     """Mark a message as acknowledged by another process. Calling `ack` would notify the broker a second time."""
     message._state = "ACK"
 
@@ -32,12 +35,12 @@ class Producer(messaging.Producer):
 
     def encode(
         self,
-        body: Any,
-        serializer: Any = None,
-        content_type: Any = None,
-        content_encoding: Any = None,
-        compression: Any = None,
-        headers: Any = None,
+        body: object,
+        serializer: str | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        compression: str | None = None,
+        headers: dict[str, object] | None = None,
     ) -> tuple[Any, str, str]:
         """Return the encoded body, its content type and its encoding. Any compression is recorded in `headers`."""
         return super()._prepare(body, serializer, content_type, content_encoding, compression, headers)
@@ -64,13 +67,13 @@ class PublishRelay(messaging.Producer):
         self._send = send
 
     @override
-    def _prepare(self, *values: Any, **_: Any) -> tuple[Any, Any, Any]:
+    def _prepare(self, *values: Any, **_: object) -> tuple[Any, Any, Any]:
         body, serializer, content_type, content_encoding, compression, _headers = values
         self._encoding = {"serializer": serializer, "compression": compression}
         return body, content_type, content_encoding
 
     @override
-    def _publish(self, *values: Any, **_: Any) -> None:
+    def _publish(self, *values: Any, **_: object) -> None:
         options = dict(zip(_PUBLISH_PARAMETERS, values, strict=False))
         properties = options.pop("properties")
         if "expiration" in properties:
@@ -95,7 +98,7 @@ class FixedSizeProducerPool(ProducerPool):
         raise self.LimitExceeded(self.limit)
 
     @override
-    def release(self, resource: Any) -> None:
+    def release(self, resource: KombuProducer) -> None:
         # Skip `ProducerPool.release`, which would detach the producer's channel.
         Resource.release(self, resource)
 
@@ -105,7 +108,7 @@ class FixedSizeProducerPool(ProducerPool):
         return list(self._resource.queue), list(self._dirty)
 
 
-def connection_parameters(connection: Connection) -> dict[str, Any]:
+def connection_parameters(connection: Connection) -> dict[str, object]:
     """Return the arguments for creating another connection with the same settings."""
     return dict(connection._info(resolve=False))
 

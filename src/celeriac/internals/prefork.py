@@ -3,6 +3,7 @@
 from typing import Any, override
 
 from celery.concurrency.asynpool import AsynPool, _get_job_writer
+lazy from billiard.pool import ApplyResult, Pool
 
 
 class JobTrackingPool(AsynPool):
@@ -37,25 +38,25 @@ class JobTrackingPool(AsynPool):
         super().join()
 
 
-def accepted_at(job: Any) -> float | None:
+def accepted_at(job: ApplyResult) -> float | None:
     """Return the monotonic time at which a child accepted a job, or None if none has."""
     time_accepted: float | None = job._time_accepted
     return time_accepted
 
 
-def running_job_of(pool: Any, pid: int) -> Any:
+def running_job_of(pool: Pool, pid: int) -> ApplyResult | None:
     """Return the job that a child of a billiard pool is running, or None."""
     return next(
         (job for job in tuple(pool._cache.values()) if pid in job.worker_pids() and not job.ready()), None
     )
 
 
-def child_of(pool: Any, pid: int) -> object:
+def child_of(pool: Pool, pid: int) -> object:
     """Return the process object of a billiard pool's child, or None."""
     return pool._process_by_pid(pid)[0]
 
 
-def size_of(pool: Any) -> int:
+def size_of(pool: Pool) -> int:
     """Return the number of children that a billiard pool is meant to have."""
     return int(pool._processes)
 

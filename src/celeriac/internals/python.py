@@ -4,6 +4,7 @@ import functools
 import gc
 import threading
 from importlib import import_module
+from logging.handlers import QueueListener
 from types import AsyncGeneratorType, CoroutineType, FrameType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
@@ -87,13 +88,13 @@ def suspended_frames(awaited: object) -> list[FrameType]:
             return [frame for frame in frames if frame is not None]
 
 
-def thread_of_listener(listener: Any) -> threading.Thread | None:
+def thread_of_listener(listener: QueueListener) -> threading.Thread | None:
     """Return the thread of a logging `QueueListener`, or None if it has not been started or has been stopped."""
     thread: threading.Thread | None = getattr(listener, "_thread", None)
     return thread
 
 
-def restart_listener(listener: Any) -> None:
+def restart_listener(listener: QueueListener) -> None:
     """Start a logging `QueueListener` whose thread has died. Since Python 3.13, `start` alone refuses that."""
     listener._thread = None
     listener.start()

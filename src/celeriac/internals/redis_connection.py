@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redis import Connection, SSLConnection
+from redis.connection import ConnectionPool
 from redis.exceptions import (
     AskError,
     ConnectionError,  # noqa: A004
@@ -50,7 +51,7 @@ class _MasterFollowingMixin:
         self._address, self._moved = address, moved
         super().__init__(**kwargs)
 
-    def _connect(self) -> Any:
+    def _connect(self) -> socket.socket:
         address, failed = self._address(), set()
         while True:
             self.host, self.port = address
@@ -96,6 +97,6 @@ def socket_of_connection(connection: Any) -> Any:
     return connection._sock
 
 
-def create_unpooled_connection(pool: Any) -> Any:
+def create_unpooled_connection(pool: ConnectionPool) -> Any:
     """Create an unopened connection with a pool's settings, outside the pool."""
     return pool.connection_class(**pool.connection_kwargs)

@@ -5,6 +5,7 @@ from typing import Any, override
 
 from kombu.transport import redis as stock
 from kombu.transport.base import to_rabbitmq_queue_arguments
+lazy from redis.connection import ConnectionPool
 
 #: Newer versions of kombu expire unused queues and their bindings. `Channel` fills in what older ones lack.
 _EXPIRES_QUEUES = hasattr(stock.Channel, "_get_queue_expire")
@@ -46,35 +47,35 @@ class Channel(stock.Channel):
             queue for queue in dict.fromkeys(self._active_queues) if queue not in self.active_fanout_queues
         ]
 
-    def connection_options(self) -> dict[str, Any]:
+    def connection_options(self) -> dict[str, object]:
         """Return connection arguments that override those from the URL and kombu."""
         return {}
 
     @override
-    def _connparams(self, asynchronous: bool = False) -> dict[str, Any]:
+    def _connparams(self, asynchronous: bool = False) -> dict[str, object]:
         return {**super()._connparams(asynchronous), **self.connection_options()}
 
-    def default_connection_options(self) -> dict[str, Any]:
+    def default_connection_options(self) -> dict[str, object]:
         """Return kombu's connection arguments without the overrides."""
         return dict(super()._connparams())
 
-    def parse_database_number(self, virtual_host: Any) -> int:
+    def parse_database_number(self, virtual_host: int | str | None) -> int:
         """Return the database number for a URL's path."""
         return int(super()._prepare_virtual_host(virtual_host))
 
     @override
-    def _prepare_virtual_host(self, vhost: Any) -> int:
+    def _prepare_virtual_host(self, vhost: int | str | None) -> int:
         return self.parse_database_number(vhost)
 
-    def configure_pool(self, pool: Any) -> Any:
+    def configure_pool(self, pool: ConnectionPool) -> ConnectionPool:
         """Adjust a new connection pool, and return it."""
         return pool
 
     @override
-    def _get_pool(self, asynchronous: bool = False) -> Any:
+    def _get_pool(self, asynchronous: bool = False) -> ConnectionPool:
         return self.configure_pool(super()._get_pool(asynchronous))
 
-    def make_pool(self) -> Any:
+    def make_pool(self) -> ConnectionPool:
         """Create another connection pool for the same server."""
         return self._get_pool()
 
@@ -138,11 +139,11 @@ class Channel(stock.Channel):
 class SentinelChannel(stock.SentinelChannel):
     """kombu's Sentinel channel, with a hook for the Sentinels' connection arguments."""
 
-    def sentinel_options(self, options: dict[str, Any] | None) -> dict[str, Any] | None:
+    def sentinel_options(self, options: dict[str, object] | None) -> dict[str, object] | None:
         """Return the connection arguments for the Sentinels, given the app's `sentinel_kwargs`."""
         return options
 
     @override
-    def _sentinel_managed_pool(self, asynchronous: bool = False) -> Any:
+    def _sentinel_managed_pool(self, asynchronous: bool = False) -> ConnectionPool:
         self.sentinel_kwargs = self.sentinel_options(getattr(self, "sentinel_kwargs", None))
         return super()._sentinel_managed_pool(asynchronous)

@@ -5,15 +5,19 @@ from contextvars import ContextVar
 from functools import update_wrapper
 from typing import Any, override
 
+from celery import Celery
 from celery.app import amqp as stock_amqp
 from celery.app import routes as stock
+from celery.events.dispatcher import EventDispatcher
 from celery.exceptions import QueueNotFound
 from kombu.entity import Queue
+from kombu.pools import ProducerPool
 
 from celeriac.fast_paths.reprs import wrap_message_factory_with_fast_reprs
 from celeriac.internals.celery import MAP_TASKS
 from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.kombu import is_wrapped
+from celeriac.protocols import Args, BoundTask, Kwargs
 
 #: True while Celery is publishing a finished task's callbacks, which it retries itself.
 _IS_PUBLISHING_CALLBACKS: ContextVar[bool] = stock_amqp._callback_publish_retry
@@ -61,23 +65,23 @@ class AMQP(stock_amqp.AMQP):
         return self._producer_pool
 
     @existing_producer_pool.setter
-    def existing_producer_pool(self, pool: Any) -> None:
+    def existing_producer_pool(self, pool: ProducerPool | None) -> None:
         self._producer_pool = pool
 
     def check_delay(self, seconds: float, option: str) -> None:
         """Subclasses can refuse the value of `countdown` or `expires` here."""
 
     @override
-    def _verify_seconds(self, s: Any, what: str) -> Any:
+    def _verify_seconds(self, s: float, what: str) -> float:
         self.check_delay(s, what)
         return super()._verify_seconds(s, what)
 
-    def stock_task_sender(self) -> Callable[..., Any]:
+    def stock_task_sender(self) -> Callable[..., object]:
         """Return Celery's function for passing a task message to a producer."""
         return self._create_task_sender()
 
     @property
-    def event_dispatcher(self) -> Any:
+    def event_dispatcher(self) -> EventDispatcher:
         """The dispatcher for `task-sent` events."""
         return self._event_dispatcher
 
@@ -103,7 +107,7 @@ def describe_argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[s
     return None
 
 
-def check_arguments(task: Any, args: Any, kwargs: Any) -> None:
+def check_arguments(task: Any, args: Args | None, kwargs: Kwargs | None) -> None:
     """Raise TypeError if the arguments do not match the task's signature, as `Task.apply_async` does."""
     if task.typing:
         check = getattr(task, "__header__", None)
@@ -128,7 +132,12 @@ class Router(stock.Router):
 
     @override
     def route(
-        self, options: dict[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
+        self,
+        options: dict[str, Any],
+        name: str,
+        args: Args = (),
+        kwargs: Kwargs | None = None,
+        task_type: BoundTask | None = None,
     ) -> dict[str, Any]:
         """Return the publishing options for a call, including its queue."""
         route_from_policy = self._route_from_policy
@@ -163,7 +172,7 @@ class Router(stock.Router):
                 f"or add [queues.{name}] to the plan and list it in the queues of a pool"
             ) from None
 
-    def _find_queue(self, queue: str | Queue) -> Any:
+    def _find_queue(self, queue: str | Queue) -> Queue:
         queues: Any = self.queues
         # Celery's lookup raises and catches an exception for every name that is not an alias.
         if type(queue) is str and queue in queues and not queues.aliases:
@@ -181,7 +190,7 @@ class PreparedSendTask:
     It finds the class's method at each call, because monitoring agents patch that at any time.
     """
 
-    def __init__(self, app: Any, prepare: Callable[[Any, str, object, dict[str, Any]], None]) -> None:
+    def __init__(self, app: Celery, prepare: Callable[[Any, str, object, dict[str, Any]], None]) -> None:
         update_wrapper(self, app.send_task, updated=())
         self._app = app
         self._prepare = prepare

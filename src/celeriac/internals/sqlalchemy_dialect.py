@@ -13,13 +13,13 @@ class QuickStartDialect(PGDialect_psycopg):
 
     supports_statement_cache = True
 
-    def get_default_isolation_level(self, dbapi_conn: Any) -> Any:
+    def get_default_isolation_level(self, dbapi_conn: object) -> Any:
         return "READ COMMITTED"
 
-    def _get_server_version_info(self, connection: Any) -> Any:
+    def _get_server_version_info(self, connection: Any) -> tuple[int, ...]:
         return divmod(connection.connection.driver_connection.info.server_version, 10_000)
 
-    def _get_default_schema_name(self, connection: Any) -> Any:
+    def _get_default_schema_name(self, connection: Any) -> str:
         base: Any = super()
         return connection.connection.driver_connection.schema or base._get_default_schema_name(connection)
 

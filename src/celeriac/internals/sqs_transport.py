@@ -2,6 +2,7 @@
 
 from typing import Any, override
 
+from kombu.message import Message
 from kombu.transport import SQS as stock  # noqa: N811 - a module
 from kombu.transport import virtual
 
@@ -22,12 +23,12 @@ class Channel(VirtualChannel, stock.Channel):
     def _create_queue(self, queue_name: str, attributes: dict[str, str]) -> Any:
         return super()._create_queue(queue_name, self.queue_attributes(queue_name, attributes))
 
-    def requeue_message(self, message: Any) -> None:
+    def requeue_message(self, message: Message) -> None:
         """Requeue a message that is still unacknowledged when the channel closes."""
         super()._restore(message)
 
     @override
-    def _restore(self, message: Any, *args: Any, **kwargs: Any) -> None:
+    def _restore(self, message: Message, *args: object, **kwargs: object) -> None:
         self.requeue_message(message)
 
     @property
@@ -44,7 +45,7 @@ class Channel(VirtualChannel, stock.Channel):
         if self.supports_fanout:
             self._subscribe_queue_to_fanout_exchange_if_required(queue)
 
-    def decode_optional_base64_body(self, body: Any) -> bytes:
+    def decode_optional_base64_body(self, body: bytes | str) -> bytes:
         """Return a message's body without kombu's optional outer base64 encoding."""
         raw: bytes = body.encode() if isinstance(body, str) else body
         decoded: bytes = self._optional_b64_decode(raw)

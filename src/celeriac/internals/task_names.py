@@ -18,7 +18,7 @@ def record_namesakes(app: Celery) -> None:
     namesakes = vars(app)[_NAMESAKES] = []
     kind: Any = app.__class__
 
-    def record(task: Any, function: Function, name: str) -> None:
+    def record(task: Function, function: Function, name: str) -> None:
         namesakes.append((name, _function_of(task), function))
         kind._warn_if_duplicate_task_name(app, task, function, name)
 

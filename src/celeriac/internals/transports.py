@@ -45,7 +45,7 @@ class QoS(virtual.QoS):
         self._on_collect.cancel()
 
 
-def consumer_callback_for_queue(connection: Any, queue: str) -> Callable[[Any], None] | None:
+def consumer_callback_for_queue(connection: Any, queue: str | None) -> Callable[[Any], None] | None:
     """Return a connection's callback for a queue's messages, or None if the queue is no longer consumed."""
     consumer: Callable[[Any], None] | None = connection._callbacks.get(queue)
     return consumer

@@ -9,10 +9,10 @@ from typing import Any
 from celery.app import base
 
 
-def find_pydantic_wrapper(function: Callable[..., Any]) -> Any:
+def find_pydantic_wrapper(function: Callable[..., object]) -> Any:
     """Return the wrapper beneath the other decorators of a task's function, or None if there is none."""
 
-    def is_wrapper(candidate: Callable[..., Any]) -> bool:
+    def is_wrapper(candidate: Callable[..., object]) -> bool:
         code = getattr(candidate, "__code__", None)
         constants = inspect.unwrap(base.pydantic_wrapper).__code__.co_consts
         return any(code is item for item in constants if item is not None)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, override
 from billiard import common
 from billiard.einfo import ExceptionInfo
 from celery import signals
+from celery.app.task import Context
 from celery.fixups.django import DjangoFixup
 from celery.worker import state
 from celery.worker.request import Request as CeleryRequest
@@ -53,7 +54,7 @@ class Request(CeleryRequest):
     def _context(self) -> Any:
         return self.adapt_context(super()._context)
 
-    def adapt_context(self, context: Any) -> Any:
+    def adapt_context(self, context: Context) -> Context:
         """Return the object that becomes `context`. This hook runs once, when that is first needed."""
         return context
 
@@ -84,7 +85,7 @@ class Request(CeleryRequest):
         raise error
 
     @override
-    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+    def _announce_revoked(self, reason: str, terminated: bool, signum: int | None, expired: bool) -> None:
         self.on_revoked(is_expired=expired)
         try:
             super()._announce_revoked(reason, terminated, signum, expired)
@@ -117,7 +118,7 @@ def adjust_prefetch_after_pool_resize(consumer: Any, slots: int) -> None:
     consumer._update_prefetch_count(slots)
 
 
-def is_submitted_to_pool(request: Any) -> bool:
+def is_submitted_to_pool(request: CeleryRequest) -> bool:
     """Return whether a request that has not started yet has already been submitted to the pool."""
     return getattr(request, "_apply_result", None) is not None
 
@@ -174,7 +175,7 @@ def stop_remembering_successes() -> None:
     worker_state.successful_requests = _AlwaysEmptySet()
 
 
-def snapshot_request_set(requests: Iterable[Any]) -> tuple[Any, ...]:
+def snapshot_request_set[R](requests: Iterable[R]) -> tuple[R, ...]:
     """Copy one of Celery's weak sets of requests, which another thread may be modifying."""
     while True:
         try:

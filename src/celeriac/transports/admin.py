@@ -1,7 +1,7 @@
 """The interface for inspecting a broker without consuming from it."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, Literal, Protocol, get_args
+from typing import Literal, Protocol, get_args
 
 import msgspec
 
@@ -184,7 +184,7 @@ def name_consumer_after_its_worker(consumer: ConsumerState) -> ConsumerState:
 
 
 def to_message_match(
-    headers: Mapping[str, Any], body: str | bytes | None, envelope: bytes = b""
+    headers: Mapping[str, object], body: str | bytes | None, envelope: bytes = b""
 ) -> MessageMatch | None:
     """Build the search result for a message, or return None if the message is not a task."""
     task_id, group = headers.get("id"), headers.get("group")

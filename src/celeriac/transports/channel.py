@@ -5,6 +5,8 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, override
 
+lazy from kombu.message import Message
+
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
 from celeriac.internals.python import cached_property
@@ -16,12 +18,13 @@ from celeriac.transports.payload import MalformedEnvelope
 from celeriac.transports.unacked import AckingChannel, UnackedMessageTracker
 
 
-class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
+class LeasingChannel[Item, Held](AckingChannel[str, Held], DispatchingChannel, Channel):
     """A kombu channel mixin that holds fetched messages under a lease, so that they are requeued if the process dies.
 
     It must precede kombu's virtual channel in the list of base classes.
 
     It extends AMQP with `mark_started` (see `celeriac.transports.driver`), and any thread may acknowledge or reject.
+    An `Item` is a message as the broker has returned it.
     """
 
     has_thread_safe_acks = True
@@ -41,11 +44,11 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     # Implemented by drivers.
 
     @abstractmethod
-    def _fetch_one(self, queue: str, *, no_ack: bool) -> Any:
+    def _fetch_one(self, queue: str, *, no_ack: bool) -> Item | None:
         """Fetch one message, or return None if the queue is empty."""
 
     @abstractmethod
-    def dead_letter(self, item: Any, why: str) -> None:
+    def dead_letter(self, item: Item, why: str) -> None:
         """Dead-letter a malformed message."""
 
     @property
@@ -74,7 +77,12 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
 
     @override
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Message], object],
+        consumer_tag: str,
+        **kwargs: Any,
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         if no_ack:
@@ -98,7 +106,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
             self.lease.unregister_queue(queue)
 
     @override
-    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: object) -> Message | None:
         self.connection.take_lease(self)
         self._last_consumer_id = self._last_consumer_id or self.consumer_id
         while (item := self._fetch_one(queue, no_ack=no_ack)) is not None:
@@ -109,7 +117,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
                 return message
         return None
 
-    def _to_kombu_message(self, item: Any) -> Any:
+    def _to_kombu_message(self, item: Item) -> Message | None:
         """Return a kombu message, or None if the item was dropped, delayed or dead-lettered instead."""
         try:
             payload = self._delivery.payload_if_deliverable(item)
@@ -222,11 +230,11 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
 
     # `DispatchingChannel`.
 
-    def can_requeue(self, message: Any) -> bool:
+    def can_requeue(self, message: Message) -> bool:
         # In every driver, the tag of a message without a lease starts with the number 0.
         return not message.delivery_tag.startswith("0-")
 
-    def give_back(self, messages: Sequence[Any]) -> None:
+    def give_back(self, messages: Sequence[Message]) -> None:
         if self.closed:
             return
         self.qos.return_unstarted(*(message.delivery_tag for message in messages))
@@ -239,7 +247,7 @@ class LeasingChannel(AckingChannel, DispatchingChannel, Channel):
     def flush_buffered_acks(self) -> None:
         self.qos.write_acks()
 
-    def urgency(self, message: Any) -> int:
+    def urgency(self, message: Message) -> int:
         priority: int = message.delivery_info.get("priority") or 0
         return -priority if self.queue_order.lowest_first else priority
 

@@ -4,14 +4,18 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from amqp import Channel
+from amqp.basic_message import Message as AmqpMessage
 from amqp.exceptions import RecoverableConnectionError
 
 from celeriac.system import silence
 from celeriac.system.deadlines import size_allowance_s
 from celeriac.transports.driver import ChannelExtensions
+
+if TYPE_CHECKING:
+    from celeriac.internals.amqp import AddressedMessage, Connection, ReopenableChannel
 
 _BLOCKED = "RabbitMQ is blocking publishers because of a memory or disk alarm"
 _UNCONFIRMED = "RabbitMQ did not confirm the messages in time"
@@ -48,7 +52,9 @@ def has_publisher_confirms(channel: Any) -> bool:
     return is_ours and bool(channel.connection.confirm_publish)
 
 
-def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any], *, is_task: bool) -> None:
+def publish_to_exchange(
+    channel: ReopenableChannel, message: AmqpMessage, arguments: Mapping[str, Any], *, is_task: bool
+) -> None:
     """Publish one message to an exchange, and wait for the confirmation.
 
     Raises:
@@ -66,7 +72,7 @@ def publish_to_exchange(channel: Any, message: Any, arguments: Mapping[str, Any]
 
 
 def publish_to_queue(
-    channel: Any, message: Any, arguments: Mapping[str, Any], declare: Sequence[Any]
+    channel: ReopenableChannel, message: AmqpMessage, arguments: Mapping[str, Any], declare: Sequence[Any]
 ) -> None:
     """Publish one message to a queue, declaring the entities in `declare` again if the queue has been deleted.
 
@@ -89,7 +95,7 @@ def publish_to_queue(
             raise RecoverableConnectionError(str(second_refusal)) from None
 
 
-def publish_and_await_confirms(channel: Any, messages: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
+def publish_and_await_confirms(channel: ReopenableChannel, messages: Sequence[AddressedMessage]) -> None:
     """Publish messages, each with its arguments for `basic_publish`, and wait for all confirmations.
 
     The messages use a dedicated channel of the same connection. After a connection error, their status is unknown.
@@ -123,7 +129,7 @@ class PublisherConfirmChannel:
         returned: The bodies of the unroutable messages, by exchange and routing key.
     """
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self.refused: set[int] = set()
         self.returned: dict[tuple[str, str], set[bytes]] = {}
         self._channel = connection.channel()
@@ -137,7 +143,7 @@ class PublisherConfirmChannel:
         events["basic_return"].add(self._on_return)
         self._channel.confirm_select()
 
-    def publish(self, messages: Sequence[tuple[Any, Mapping[str, Any]]]) -> None:
+    def publish(self, messages: Sequence[AddressedMessage]) -> None:
         """Publish a batch and wait for all confirmations."""
         self.refused, self.returned = set(), {}
         self._first = self._sent + 1
@@ -183,12 +189,12 @@ class PublisherConfirmChannel:
     def _on_nack(self, tag: int, multiple: bool) -> None:
         self.refused.update(index - self._first for index in self._on_ack(tag, multiple))
 
-    def _on_return(self, why: Any, exchange: str, key: str, message: Any) -> None:
+    def _on_return(self, why: Exception, exchange: str, key: str, message: AmqpMessage) -> None:
         self.returned.setdefault((exchange, key), set()).add(_body_bytes(message))
 
 
 def _indexes_of_messages_to_resend(
-    messages: Sequence[tuple[Any, Mapping[str, Any]]], returned: Mapping[tuple[str, str], Collection[bytes]]
+    messages: Sequence[AddressedMessage], returned: Mapping[tuple[str, str], Collection[bytes]]
 ) -> set[int]:
     """Return the indexes of the messages that were lost with a deleted queue.
 
@@ -207,6 +213,6 @@ def _indexes_of_messages_to_resend(
     return refused
 
 
-def _body_bytes(message: Any) -> bytes:
+def _body_bytes(message: AmqpMessage) -> bytes:
     body = message.body
     return body.encode() if isinstance(body, str) else bytes(body)

@@ -1,5 +1,6 @@
 """Broker connections that fail over between addresses and keep Celeriac's transport."""
 
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from typing import Any, override
@@ -129,7 +130,7 @@ class FailoverConnection(ConnectionWithOpenHook):
 class Connection(FailoverConnection):
     """The connection class of every app that uses one of Celeriac's network transports."""
 
-    def __init__(self, hostname: Any = "localhost", *args: Any, **kwargs: Any) -> None:
+    def __init__(self, hostname: str | list[str] = "localhost", *args: Any, **kwargs: Any) -> None:
         # The URL is translated here because CELERY_BROKER_URL would override a translated setting.
         location = to_kombu_url_and_transport(hostname) if isinstance(hostname, str) else None
         if location is not None and kwargs.get("transport") == location.transport:
@@ -139,9 +140,9 @@ class Connection(FailoverConnection):
     @override
     def ensure(
         self,
-        obj: Any,
-        fun: Any,
-        errback: Any = None,
+        obj: object,
+        fun: Callable[..., object],
+        errback: Callable[..., object] | None = None,
         max_retries: int | None = None,
         *args: Any,
         **kwargs: Any,
@@ -160,7 +161,7 @@ class _PooledFailoverConnection(FailoverConnection, PooledConnection):
     """A connection that belongs to a pool."""
 
     @override
-    def clone(self, **kwargs: Any) -> Any:
+    def clone(self, **kwargs: Any) -> FailoverConnection:
         """Return a connection with the same settings, outside the pool. kombu's method raises TypeError."""
         return FailoverConnection(**connection_parameters(self) | kwargs)
 

@@ -38,7 +38,7 @@ class DeferredSend(NamedTuple):
     sender: str
     number: int
     is_retry: bool
-    along: Callable[..., Any] | None = None
+    along: Callable[..., object] | None = None
 
 
 class UnsentFollowUp(NamedTuple):

@@ -18,7 +18,7 @@ from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.system.clock import Clock
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX, Linger, read_ahead_size
-from celeriac.transports.payload import MalformedEnvelope
+from celeriac.transports.payload import KombuPayload, MalformedEnvelope
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, AcksBlockedByResults
 
 _STALLED_BATCH_S = 0.100
@@ -63,7 +63,7 @@ class MessageDeliverer[Item](ABC):
         """
 
     @abstractmethod
-    def payload_if_deliverable(self, item: Item) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: Item) -> KombuPayload | None:
         """Return a message's kombu payload, or None if it was dropped, delayed or dead-lettered instead.
 
         Raises:

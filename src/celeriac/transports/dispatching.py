@@ -4,6 +4,8 @@ from abc import abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
+lazy from kombu.message import Message
+
 from celeriac.transports.deferred import UnsentFollowUp
 from celeriac.transports.driver import ChannelExtensions
 
@@ -38,11 +40,11 @@ class DispatchingChannel(ChannelExtensions):
     read_ahead_count = 0
 
     @abstractmethod
-    def can_requeue(self, message: Any) -> bool:
+    def can_requeue(self, message: Message) -> bool:
         """Return whether the broker keeps a delivered message. One from a `no_ack` queue exists only here."""
 
     @abstractmethod
-    def give_back(self, messages: Sequence[Any]) -> None:
+    def give_back(self, messages: Sequence[Message]) -> None:
         """Requeue messages whose tasks have not started, without counting a delivery."""
 
     def set_read_ahead(self, count: int) -> None:
@@ -66,10 +68,10 @@ class DispatchingChannel(ChannelExtensions):
         """
         raise LookupError("this broker defers no follow-ups")
 
-    def is_requeued(self, message: Any) -> bool:
+    def is_requeued(self, message: Message) -> bool:
         """Return whether the broker is known to have taken a message back, so that another worker may have it."""
         return self.lease_status(message.delivery_tag).is_taken
 
-    def urgency(self, message: Any) -> int:
+    def urgency(self, message: Message) -> int:
         """Return a number that is higher for the messages of a queue that the broker delivers first."""
         return 0

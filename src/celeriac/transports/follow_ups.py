@@ -15,6 +15,7 @@ from celeriac.internals.celery import current_task
 from celeriac.message import wire
 from celeriac.message.attempt import counted_retries
 from celeriac.message.received import received_headers
+from celeriac.protocols import TaskRequest
 from celeriac.system.running_tasks import RUNNING
 from celeriac.transports.sending import OutgoingMessage
 
@@ -41,7 +42,7 @@ def find_continued_task(outgoing: Sequence[OutgoingMessage]) -> Any:
     return None
 
 
-def _is_retry_or_next_chain_step(message: OutgoingMessage, request: Any) -> bool:
+def _is_retry_or_next_chain_step(message: OutgoingMessage, request: TaskRequest) -> bool:
     headers = message.message["headers"] or {}
     task_id = headers.get("id")
     if request.called_directly or request.is_eager or not task_id:

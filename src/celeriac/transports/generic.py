@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any
 
+from kombu.connection import Connection
 from kombu.exceptions import ChannelError
 
 from celeriac.errors import BrokerUnavailable
@@ -62,7 +63,7 @@ class CountOnlyBrokerAdmin:
                 raise
             raise broker_unreachable_error(self.settings.url, summarize_error(error)) from error
 
-    def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
+    def read_queues(self, connection: Connection, only: Collection[str] | None) -> list[QueueState]:
         """Read the state of the queues over an open connection."""
         return [_read_queue_state_passively(connection, name) for name in self.queue_names_to_report(only)]
 
@@ -91,7 +92,7 @@ class CountOnlyBrokerAdmin:
             connection.release()
 
 
-def _read_queue_state_passively(connection: Any, queue: str) -> QueueState:
+def _read_queue_state_passively(connection: Connection, queue: str) -> QueueState:
     # Use one channel per queue, because AMQP closes the channel if the queue does not exist.
     with connection.channel() as channel:
         try:

@@ -10,6 +10,8 @@ from collections.abc import Callable, Hashable
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+lazy from kombu.connection import Connection
+
 from celeriac.events import emit
 from celeriac.message import TaskMessage
 
@@ -78,7 +80,7 @@ _UNMEASURED = _Measurement(None, 0.0, -math.inf)
 type OffsetSource = Callable[[], ClockOffset | None]
 
 
-def clock_offset(connection: Any, read: Callable[[], ServerTime] | None) -> ClockOffset | None:
+def clock_offset(connection: Connection, read: Callable[[], ServerTime] | None) -> ClockOffset | None:
     """Return this host's offset from the broker of a kombu connection, or None if it is unknown.
 
     `read` is called if there is no recent measurement. If it fails or is None, the previous one is used.

@@ -1,8 +1,5 @@
 """Conversion between kombu payloads and rows. The envelope is the payload without its body."""
 
-from collections.abc import Mapping
-from typing import Any
-
 import msgspec
 from kombu.utils.json import dumps
 
@@ -10,6 +7,7 @@ from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import name_first_message
 from celeriac.transports.payload import (
     Body,
+    KombuPayload,
     MalformedEnvelope,
     decode_envelope,
     effective_ttl_s,
@@ -48,7 +46,7 @@ class StoredMessageRow(msgspec.Struct, frozen=True):
     body: Body
 
 
-def to_payload(message: TaskMessage) -> dict[str, Any]:
+def to_payload(message: TaskMessage) -> KombuPayload:
     """Return the kombu payload of an encoded message, for a caller that has no channel."""
     return {
         "body": message.body,
@@ -60,7 +58,7 @@ def to_payload(message: TaskMessage) -> dict[str, Any]:
 
 
 def payload_to_message_row(
-    message: Mapping[str, Any], queue: str, now: float, message_ttl_s: float | None = None
+    message: KombuPayload, queue: str, now: float, message_ttl_s: float | None = None
 ) -> NewMessageRow:
     """Convert a kombu payload into a row, moving its idempotency key to `once`."""
     headers = dict(message["headers"] or {})
@@ -98,14 +96,14 @@ def _clamp_priority(value: object) -> int:
     return min(max(value, 0), 9) if isinstance(value, int) else 0
 
 
-def _decode_row(stored: StoredMessageRow) -> dict[str, Any]:
+def _decode_row(stored: StoredMessageRow) -> KombuPayload:
     payload = decode_envelope(stored.envelope)
     # SQLite reuses the id of a deleted row.
     name_first_message(payload["headers"], f"{stored.id}.{stored.sent}")
     return payload
 
 
-def row_to_kombu_payload(stored: StoredMessageRow, tag: str) -> dict[str, Any]:
+def row_to_kombu_payload(stored: StoredMessageRow, tag: str) -> KombuPayload:
     """Convert a row into a kombu payload.
 
     Raises:
@@ -135,7 +133,7 @@ def to_dead_letter(
     the letter's body is the raw envelope, a zero byte and the original body.
     """
     try:
-        payload: dict[str, Any] | None = _decode_row(stored)
+        payload: KombuPayload | None = _decode_row(stored)
         body = stored.body
     except MalformedEnvelope:
         payload = None

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
-from typing import Any
 
 from celeriac.errors import BrokerError
 from celeriac.events import emit
@@ -25,7 +24,7 @@ class QueueOrder:
         BrokerError: If an option has an unsupported value.
     """
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
+    def __init__(self, options: Mapping[str, object]) -> None:
         self._turns = count(1)
         self._last_turn: dict[str, int] = {}
         self._strategy = _read_validated_order_option(options, "queue_order_strategy")
@@ -78,7 +77,7 @@ def is_custom_queue_order_strategy(strategy: object) -> bool:
     return not isinstance(strategy, str) or "." in strategy or ":" in strategy
 
 
-def _read_validated_order_option(options: Mapping[str, Any], option: str) -> str:
+def _read_validated_order_option(options: Mapping[str, object], option: str) -> str:
     choices = _CHOICES[option]
     value = options.get(option) or choices[0]
     if option == "queue_order_strategy" and is_custom_queue_order_strategy(value):

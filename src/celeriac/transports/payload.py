@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NotRequired, TypedDict, cast
 from uuid import NAMESPACE_OID, uuid5
 
 from celeriac.fast_paths import json
@@ -14,12 +14,27 @@ from celeriac.units import parse_timestamp
 Body = str | bytes | None
 _UNIQUE_TAG_MIN_CHARS = 20
 
+#: A message as kombu passes it to a virtual channel, and takes it from one. The last two fields are
+#: `driver.GATE` and `postgres.rows.IS_EARLY`.
+KombuPayload = TypedDict(
+    "KombuPayload",
+    {
+        "body": NotRequired[Body],
+        "content-type": str | None,
+        "content-encoding": str | None,
+        "headers": dict[str, Any],
+        "properties": dict[str, Any],
+        "gate": NotRequired[Any],
+        "celeriac-early": NotRequired[bool],
+    },
+)
+
 
 class MalformedEnvelope(ValueError):
     """A stored message is not a valid kombu envelope."""
 
 
-def decode_envelope(envelope: object) -> dict[str, Any]:
+def decode_envelope(envelope: object) -> KombuPayload:
     """Decode an envelope as kombu does.
 
     Raises:
@@ -39,10 +54,10 @@ def decode_envelope(envelope: object) -> dict[str, Any]:
     for key in ("content-type", "content-encoding"):
         if not isinstance(payload.get(key), str | None):
             raise MalformedEnvelope(f'"{key}" is not text')
-    return payload
+    return cast("KombuPayload", payload)
 
 
-def name_call_after_tag(payload: dict[str, Any]) -> None:
+def name_call_after_tag(payload: KombuPayload) -> None:
     """Name a call after the delivery tag in its stored envelope, which kombu and Celeriac choose for each send."""
     headers, tag = payload["headers"], payload["properties"].get("delivery_tag")
     # A client in another language may use a counter or the task id, which another call can have too.
@@ -50,14 +65,14 @@ def name_call_after_tag(payload: dict[str, Any]) -> None:
         name_first_message(headers, tag)
 
 
-def eta_if_in_future(headers: Mapping[str, Any], now: float) -> float | None:
+def eta_if_in_future(headers: Mapping[str, object], now: float) -> float | None:
     """Return a future `eta` in seconds since the epoch. Return None if it has passed, or is missing or invalid."""
     due = parse_timestamp(headers.get("eta"))
     return due if due is not None and due > now else None
 
 
 def effective_ttl_s(
-    headers: Mapping[str, Any], properties: Mapping[str, Any], message_ttl_s: float | None = None
+    headers: Mapping[str, object], properties: Mapping[str, object], message_ttl_s: float | None = None
 ) -> float | None:
     """Return a message's time to live: the shorter of its `expiration` and the queue's TTL.
 
@@ -73,7 +88,7 @@ def effective_ttl_s(
 
 
 def to_dead_letter(
-    payload: dict[str, Any] | None,
+    payload: KombuPayload | None,
     body: Body,
     *,
     named_after: str,
@@ -82,7 +97,7 @@ def to_dead_letter(
     queue: str,
     deliveries: int,
     now: float,
-) -> tuple[dict[str, Any], Body, str]:
+) -> tuple[KombuPayload, Body, str]:
     """Convert a message into a dead letter, and return its payload, body and id.
 
     If the message is undecodable, `payload` is None and `body` is its raw content. A letter without a task id gets an
@@ -125,6 +140,6 @@ _DELIVERY_HISTORY_HEADERS = (
 )
 
 
-def remove_delivery_history_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
+def remove_delivery_history_headers(headers: Mapping[str, object]) -> dict[str, Any]:
     """Return a message's headers without the broker's record of its deliveries, for publishing it again."""
     return {name: value for name, value in headers.items() if not name.startswith(_DELIVERY_HISTORY_HEADERS)}

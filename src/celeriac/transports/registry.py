@@ -2,8 +2,8 @@
 
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any
 
+from kombu.connection import Connection
 from kombu.utils.imports import symbol_by_name
 
 from celeriac.lazy_names import loaded_names
@@ -55,12 +55,12 @@ def open_admin(settings: BrokerSettings) -> BrokerAdmin:
     return load_driver(settings.capabilities).open_admin(settings)
 
 
-def driver_of(connection: Any) -> Driver:
+def driver_of(connection: Connection) -> Driver:
     """Return the driver of a kombu connection's broker, without connecting."""
     return load_driver(connection_capabilities(connection))
 
 
-def measure_clock_offset(connection: Any, queue: str) -> ClockOffset | None:
+def measure_clock_offset(connection: Connection, queue: str) -> ClockOffset | None:
     """Return this host's offset from the clock of a kombu connection's broker, or None if it is unknown."""
     driver = driver_of(connection)
     if not driver.host_timed_headers:
@@ -68,7 +68,7 @@ def measure_clock_offset(connection: Any, queue: str) -> ClockOffset | None:
     return clock_offset(connection, partial(driver.read_server_time, connection, queue))
 
 
-def check_writable(connection: Any) -> None:
+def check_writable(connection: Connection) -> None:
     """Raise the error that publishing on a kombu connection would currently raise."""
     _connect_with_one_retry(connection)
     driver_of(connection).check_writable(connection.default_channel)
@@ -94,7 +94,7 @@ def probe_broker(settings: BrokerSettings, timeout_s: float = PROBE_TIMEOUT_S) -
         return str(error)
 
 
-def _connect_and_describe_failure(connection: Any) -> str | None:
+def _connect_and_describe_failure(connection: Connection) -> str | None:
     try:
         with connection:
             _connect_with_one_retry(connection)
@@ -106,5 +106,5 @@ def _connect_and_describe_failure(connection: Any) -> str | None:
     return None
 
 
-def _connect_with_one_retry(connection: Any) -> None:
+def _connect_with_one_retry(connection: Connection) -> None:
     connection.ensure_connection(max_retries=1, interval_start=0, interval_step=0, interval_max=0)

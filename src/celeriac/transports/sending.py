@@ -2,7 +2,7 @@
 
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from kombu.exceptions import InconsistencyError
@@ -11,6 +11,7 @@ from kombu.transport.virtual.exchange import TopicExchange
 from celeriac.errors import BrokerError, QueueFull
 from celeriac.message import full_queues
 from celeriac.system.deadlines import time_left_s
+from celeriac.transports.payload import KombuPayload
 
 #: How long a sender waits for a full queue, unless the transport option `send_within` is set.
 FULL_QUEUE_TIMEOUT_S = 30.0
@@ -61,7 +62,7 @@ def queue_too_small_error(queue: str, count: int, max_length: int) -> QueueFull:
 class OutgoingMessage(NamedTuple):
     """A kombu payload to publish. `type` is the exchange type that the sender declared."""
 
-    message: Mapping[str, Any]
+    message: KombuPayload
     exchange: str
     routing_key: str
     type: str | None
@@ -142,9 +143,7 @@ class PublishBatch:
         self._max_size = max_size
         self._unsent: list[OutgoingMessage] = []
 
-    def publish(
-        self, message: Mapping[str, Any], exchange: str = "", routing_key: str = "", **_: Any
-    ) -> None:
+    def publish(self, message: KombuPayload, exchange: str = "", routing_key: str = "", **_: object) -> None:
         self._unsent.append(self.channel.build_outgoing_message(message, exchange, routing_key))
         if len(self._unsent) >= self._max_size:
             self.flush()

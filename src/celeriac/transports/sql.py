@@ -10,6 +10,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from celeriac.errors import BrokerUnavailable
+from celeriac.internals.transports import Message
 from celeriac.message import TaskMessage, wire
 from celeriac.pending.search_limits import PAGE_BYTES, SearchMeter
 from celeriac.transports.admin import (
@@ -20,7 +21,7 @@ from celeriac.transports.admin import (
     to_message_match,
 )
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
-from celeriac.transports.payload import Body, MalformedEnvelope, decode_envelope
+from celeriac.transports.payload import Body, KombuPayload, MalformedEnvelope, decode_envelope
 from celeriac.transports.purging import ObservedPurgeMixin
 from celeriac.transports.sending import BatchSender, OutgoingMessage, PublishBatch
 from celeriac.transports.transport import LeasingTransport
@@ -41,6 +42,12 @@ type Waiting = Literal["delayed", "ready", "all"]
 _IS_WAITING = {"delayed": "due IS NOT NULL", "ready": "due IS NULL", "all": "true"}
 #: The columns of the rows that `search_sql` filters.
 SEARCHED_COLUMNS = "id, task_id, task, sent, queue, owner, due"
+
+
+class RowMessage(Message):
+    """A queued message that was read without fetching it."""
+
+    celeriac_stored: StoredMessageRow
 
 
 class SqlTransport(LeasingTransport, virtual.Transport):
@@ -73,7 +80,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
         return to_rabbitmq_queue_arguments(arguments, **options)
 
     @staticmethod
-    def _queue_expiry_columns(declaration: Mapping[str, Any]) -> dict[str, Any]:
+    def _queue_expiry_columns(declaration: Mapping[str, Any]) -> dict[str, float | None]:
         """Return when a queue and its messages are deleted, from the keyword arguments of `queue_declare`."""
         arguments = declaration.get("arguments") or {}
         return {
@@ -85,13 +92,11 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
     # Publishing.
 
     @override
-    def basic_publish(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> None:
+    def basic_publish(self, message: KombuPayload, exchange: str, routing_key: str, **kwargs: object) -> None:
         self._sender.send((self.build_outgoing_message(message, exchange, routing_key),))
 
     def build_outgoing_message(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str
+        self, message: KombuPayload, exchange: str, routing_key: str
     ) -> OutgoingMessage:
         declared = self.state.exchanges.get(exchange)
         return OutgoingMessage(
@@ -145,7 +150,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
                 after_id = last_id
 
     @abstractmethod
-    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
+    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[RowMessage]:
         """Mark the messages with these row ids as revoked, hide them from consumers until `until`, and return them.
 
         Messages that a consumer has fetched since the search are skipped. If `until` is None, nothing is changed.
@@ -153,7 +158,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
 
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: wire.MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
+    ) -> Iterator[list[RowMessage]]:
         """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
 
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
@@ -173,20 +178,20 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
                     page_rows = min(PAGE_BYTES // max(sizes, default=1) + 1, 4 * page_rows, _ROWS_PER_PAGE)
                     yield page
 
-    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> RowMessage | None:
         """Return the delayed message of a task, or None if these queues have none."""
         found = self.delayed_messages(queues, wire.MessageFilter(ids=frozenset([task_id])))
         # SQLite reuses the id of a deleted row.
         return next((message for message in found if message.headers.get("id") == task_id), None)
 
-    def delayed_messages(self, queues: Sequence[str], choice: wire.MessageFilter) -> Iterator[Any]:
+    def delayed_messages(self, queues: Sequence[str], choice: wire.MessageFilter) -> Iterator[RowMessage]:
         """Yield the matching delayed messages, in the form that `replace_delayed_message` takes."""
         for ids in self._iter_matching_ids(queues, choice, "delayed", SearchMeter()):
             for chunk in batched(ids, _FIRST_PAGE_ROWS):
                 yield from self._mark_revoked_and_hide(chunk, None)
 
-    def _to_unrevoked_messages(self, rows: Iterable[StoredMessageRow]) -> list[Any]:
-        """Convert rows into kombu messages, each with its row in `celeriac_stored`. Skip malformed and revoked ones."""
+    def _to_unrevoked_messages(self, rows: Iterable[StoredMessageRow]) -> list[RowMessage]:
+        """Convert rows into kombu messages. Skip malformed and revoked ones."""
         messages = []
         for stored in rows:
             try:
@@ -195,7 +200,7 @@ class SqlChannel(ObservedPurgeMixin, virtual.Channel):
                 # A worker will dead-letter it.
                 continue
             if not wire.is_revoked(payload["headers"]):
-                message: Any = self.Message(payload, channel=self)
+                message = RowMessage(payload, channel=self)
                 message.celeriac_stored = stored
                 messages.append(message)
         return messages

@@ -6,8 +6,9 @@ import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol, override
+from typing import TYPE_CHECKING, Any, Protocol, override
 
+from kombu.connection import Connection
 from kombu.transport import base
 
 from celeriac.errors import BrokerUnavailable
@@ -15,10 +16,16 @@ from celeriac.message.wire import KEEP_KEYS_S
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.system.polling import wait_until_readable
 from celeriac.transports.connection import FailoverConnection
-from celeriac.transports.driver import TransportExtensions
+from celeriac.transports.driver import ReceivingWorker, TransportExtensions
 from celeriac.transports.lease import Lease
 from celeriac.transports.sending import FULL_QUEUE_TIMEOUT_S
 from celeriac.transports.unacked import PreAckBuffer, load_pre_ack_buffer
+
+if TYPE_CHECKING:
+    from kombu.asynchronous.hub import Hub
+    from kombu.asynchronous.timer import Entry
+
+    from celeriac.transports.channel import LeasingChannel
 
 #: The longest that the loop sleeps, which limits the effect of a missed notification.
 MAX_LOOP_SLEEP_S = 1.0
@@ -33,7 +40,7 @@ class Readable(Protocol):
 
 
 #: What the event loop watches, each with the callback for when it is readable.
-type Sources = dict[Readable, Callable[[], Any]]
+type Sources = dict[Readable, Callable[[], object]]
 
 
 class EventLoopTransport(TransportExtensions, base.Transport):
@@ -42,7 +49,7 @@ class EventLoopTransport(TransportExtensions, base.Transport):
     channels: list[Any]
     _loop: Any = None
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         #: The event loop's thread id, or 0 if there is no loop.
         self.loop_thread = 0
@@ -66,14 +73,14 @@ class EventLoopTransport(TransportExtensions, base.Transport):
         return MAX_LOOP_SLEEP_S
 
     @override
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: object) -> None:
         self.unregister_from_event_loop(connection, self._loop)
         super().close_connection(connection)
 
     # Without an event loop.
 
     @override
-    def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
+    def drain_events(self, connection: object, timeout: float | None = None, **_: object) -> None:
         """Deliver the available messages, or wait for one.
 
         Raises:
@@ -98,13 +105,13 @@ class EventLoopTransport(TransportExtensions, base.Transport):
     # With kombu's event loop.
 
     @override
-    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+    def register_with_event_loop(self, connection: object, loop: Hub) -> None:
         self._loop = loop
         self._update_watched_descriptors(loop)
         loop.on_tick.add(self._deliver_messages_on_loop_tick)
 
     @override
-    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+    def unregister_from_event_loop(self, connection: object, loop: Hub | None) -> None:
         if loop is None:
             return
         loop.on_tick.discard(self._deliver_messages_on_loop_tick)
@@ -114,7 +121,7 @@ class EventLoopTransport(TransportExtensions, base.Transport):
         self._watched.clear()
         self._loop = None
 
-    def _update_watched_descriptors(self, loop: Any) -> None:
+    def _update_watched_descriptors(self, loop: Hub) -> None:
         """Update the loop's watched descriptors, which change when connections are replaced."""
         callbacks = self._sources()
         if callbacks.keys() != self._watched.keys():
@@ -156,9 +163,10 @@ class LeasingTransport(EventLoopTransport):
     `sent_as`.
     """
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        options = self._options = client.transport_options
+        options: dict[str, Any] = client.transport_options
+        self._options = options
         self.clock: Clock = options.get("clock", SYSTEM)
         self.queue_bounds: dict[str, dict[str, Any]] = dict(options.get("queues", {}))
         self.room_patience_s = float(options.get("send_within", FULL_QUEUE_TIMEOUT_S))
@@ -170,16 +178,16 @@ class LeasingTransport(EventLoopTransport):
         self._lease_pid = 0
         #: The channels that consumed a queue at the last delivery.
         self._fetching: list[Any] = []
-        self._fetch_timer: Any = None
+        self._fetch_timer: Entry | None = None
         self._fetch_timer_due_at: float | None = None
         self._has_failover = isinstance(client, FailoverConnection) and client.has_failover_urls
         self._check_failover_at = 0.0
 
     @abstractmethod
-    def _new_lease(self, channel: Any) -> Lease:
+    def _new_lease(self, channel: LeasingChannel) -> Lease:
         """Create a lease for this process."""
 
-    def take_lease(self, channel: Any) -> Any:
+    def take_lease(self, channel: LeasingChannel) -> Any:
         """Return this process's lease, creating it on first use."""
         if self.lease is None or self._lease_pid != os.getpid():
             self.lease = self._new_lease(channel)
@@ -187,14 +195,14 @@ class LeasingTransport(EventLoopTransport):
             self.before_acks.begin()
         return self.lease
 
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: object) -> None:
         super().close_connection(connection)
         lease, self.lease = self.lease, None
         if lease is not None and self._lease_pid == os.getpid():
             lease.close()
             self.before_acks.end()
 
-    def prepare_worker(self, consumer: Any) -> None:
+    def prepare_worker(self, consumer: ReceivingWorker) -> None:
         self._options.setdefault("consumer_name", consumer.hostname)
 
     def _run_channel_maintenance(self) -> bool:
@@ -291,7 +299,7 @@ class LeasingTransport(EventLoopTransport):
         self._fetch_timer = self._fetch_timer_due_at = None
         self._request_fetch_on_all_channels()
 
-    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+    def unregister_from_event_loop(self, connection: object, loop: Hub | None) -> None:
         super().unregister_from_event_loop(connection, loop)
         if self._fetch_timer is not None:
             self._fetch_timer.cancel()

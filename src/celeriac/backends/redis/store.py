@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from redis import exceptions
+from redis import Redis, exceptions
 
 from celeriac.backends.buffer import PendingResultWrite
 from celeriac.connections.redis_errors import RedisErrorKind, classify_error, error_message
@@ -13,6 +13,7 @@ from celeriac.connections.redis_expiry import EXPIRY_FUNCTIONS
 from celeriac.connections.redis_scripts import ScriptRunner
 from celeriac.connections.scripts import LuaScript, fit_arguments, read_script
 from celeriac.errors import ResultsError, ResultsUnavailable
+lazy from celeriac.connections.resp import Argument
 
 #: The scripts by file name. Each one is atomic.
 _SCRIPTS = {path.stem: read_script(path) for path in (Path(__file__).parent / "scripts").glob("*.lua")}
@@ -42,7 +43,7 @@ class ResultScriptRunner:
     Transient failures raise `ResultsUnavailable`, and others raise `ResultsError`.
     """
 
-    def __init__(self, connect: Callable[[], Any]) -> None:
+    def __init__(self, connect: Callable[[], Redis]) -> None:
         self._connect = connect
         self._runner: ScriptRunner | None = None
 
@@ -50,11 +51,11 @@ class ResultScriptRunner:
     def client(self) -> Any:
         return self._connect()
 
-    def run(self, name: str, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
+    def run(self, name: str, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         """Run a script and return its reply."""
         return self.run_script(_SCRIPTS[name], keys, arguments)
 
-    def run_script(self, script: LuaScript, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
+    def run_script(self, script: LuaScript, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         """Like `run`, for a script that has no name here."""
         with translating_errors():
             if self._runner is None:

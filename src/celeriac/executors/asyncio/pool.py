@@ -82,7 +82,9 @@ class TaskPool(BasePool):
             self._stop_event_loop()
 
     @override
-    def on_apply(self, target: Any, args: Any = None, kwargs: Any = None, **options: Any) -> AsyncioPoolJob:
+    def on_apply(
+        self, target: Callable[..., object], args: Any = None, kwargs: Any = None, **options: Any
+    ) -> AsyncioPoolJob:
         """Start a task, or queue it until a slot is free."""
         names = ("callback", "accept_callback", "timeout_callback", "error_callback")
         callbacks = {name: options.get(name) for name in names}
@@ -210,7 +212,7 @@ class TaskPool(BasePool):
 
     @property
     @override
-    def info(self) -> dict[str, Any]:
+    def info(self) -> dict[str, object]:
         return {**super().info, "running": len(self._running), "waiting": len(self._waiting)}
 
 

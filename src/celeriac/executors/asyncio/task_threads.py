@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from queue import SimpleQueue
 from typing import Any
 
-from celery import current_app, signals
+from celery import Celery, current_app, signals
 from greenlet import getcurrent
 
 from celeriac.executors.statements import find_statement_of_thread
@@ -61,7 +61,7 @@ def _functions_around(task: Any) -> Iterator[object]:
 class ThreadedCall:
     """Runs a task's tracer in a thread of its own. Only the loop's thread may call the public methods."""
 
-    def __init__(self, function: Callable[[], Any]) -> None:
+    def __init__(self, function: Callable[[], object]) -> None:
         self._function = function
         self._loop = asyncio.get_running_loop()
         self._thread_id = 0
@@ -69,9 +69,9 @@ class ThreadedCall:
         #: An interruption that has arrived while no coroutine was running.
         self._pending: BaseException | None = None
 
-    async def run(self) -> Any:
+    async def run(self) -> object:
         """Return the function's result."""
-        outcome: Future[Any] = Future()
+        outcome: Future[object] = Future()
         call = partial(contextvars.copy_context().run, self._call, unproxy(current_app), outcome)
         if _idle:
             _idle.pop().put(call)
@@ -93,7 +93,7 @@ class ThreadedCall:
             # The loop's own threads may all be busy.
             threading.Thread(target=statement.cancel, name="celeriac-cancel-statement", daemon=True).start()
 
-    def _call(self, app: Any, outcome: Future[Any]) -> None:
+    def _call(self, app: Celery, outcome: Future[object]) -> None:
         outcome.set_running_or_notify_cancel()
         self._thread_id = threading.get_ident()
         app.set_current()
@@ -105,7 +105,7 @@ class ThreadedCall:
         finally:
             delattr(getcurrent(), THREAD_DRIVER)
 
-    def _run_coroutine(self, coroutine: AnyCoroutine) -> Any:
+    def _run_coroutine(self, coroutine: AnyCoroutine) -> object:
         on_start = partial(self._track, contextvars.copy_context())
         return run_in_calling_thread(self._loop, coroutine, on_start)
 

@@ -9,8 +9,10 @@ from contextlib import suppress
 from typing import Any
 
 from billiard.pool import EX_RECYCLE
+from celery import Celery
 from celery.exceptions import TaskRevokedError, WorkerShutdown, WorkerTerminate
 from celery.worker import state as celery_state
+from celery.worker.request import Request
 from kombu.asynchronous import Hub, set_event_loop
 from kombu.connection import Connection
 
@@ -27,6 +29,7 @@ from celeriac.executors.processes.task_socket import Report, TaskSocket
 from celeriac.executors.processes.work import InlineSlotPool
 from celeriac.internals.configuration import write_settings
 from celeriac.internals.worker import stop_remembering_successes
+from celeriac.protocols import WorkerConsumer
 from celeriac.system.descriptors import DESCRIPTORS
 from celeriac.system.loops import describe_dead_or_stalled_loops
 from celeriac.system.waker import EventLoopWaker
@@ -53,7 +56,7 @@ class SlotProcessController:
 
     def __init__(
         self,
-        app: Any,
+        app: Celery,
         hostname: str,
         link: SlotLink,
         *,
@@ -80,7 +83,7 @@ class SlotProcessController:
         if is_worker_ready:
             self.may_proceed.set()
         self._make_consumer, self._settings = consumer, settings
-        self._scheduled_calls: deque[Callable[[], Any]] = deque()
+        self._scheduled_calls: deque[Callable[[], object]] = deque()
         self._waker = EventLoopWaker()
         self._pool_options = options
         self.time_limit: float | None = options.get("timeout")
@@ -167,12 +170,12 @@ class SlotProcessController:
         if self._channel is not None:
             self._channel.stop_delivering()
 
-    def call_soon(self, call: Callable[[], Any]) -> None:
+    def call_soon(self, call: Callable[[], object]) -> None:
         """Schedule a call on the event loop, between two tasks. Any thread may call this."""
         self._scheduled_calls.append(call)
         self._waker.wake(is_news=False)
 
-    def register_wakeup_pipe_and_health_timer(self, hub: Any) -> None:
+    def register_wakeup_pipe_and_health_timer(self, hub: Hub) -> None:
         """Register the wake-up pipe and the health report with the loop."""
         self._channel = self.consumer.task_consumer.channel
         self._channel.consumer, self.slow_tasks.qos = self.consumer.task_consumer, self._channel.qos
@@ -183,7 +186,7 @@ class SlotProcessController:
     def _write_health_to_shared_memory(self) -> None:
         self._memory.write_health(SlotHealth(os.getpid(), "; ".join(describe_dead_or_stalled_loops())))
 
-    def register_with_event_loop(self, hub: Any) -> None:
+    def register_with_event_loop(self, hub: Hub) -> None:
         """Do nothing, because a slot's pool does not use the event loop."""
 
     def _run_scheduled_calls(self) -> None:
@@ -191,7 +194,7 @@ class SlotProcessController:
         while self._scheduled_calls:
             self._scheduled_calls.popleft()()
 
-    def _execute_request(self, request: Any) -> None:
+    def _execute_request(self, request: Request) -> None:
         self._commands.wait_until_current()
         if state.should_stop is not None:
             return  # the message stays unacknowledged, and is requeued when this process exits
@@ -202,7 +205,7 @@ class SlotProcessController:
         with suppress(TaskRevokedError):
             request.execute_using_pool(self.pool)
 
-    def _on_consumer_started(self, consumer: Any) -> None:
+    def _on_consumer_started(self, consumer: WorkerConsumer) -> None:
         # As with prefork, no task runs before the worker has fetched revocations and sent `worker_ready`.
         self.may_proceed.wait()
         self._run_scheduled_calls()

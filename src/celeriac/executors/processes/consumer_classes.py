@@ -5,17 +5,22 @@ from functools import cache
 from typing import Any
 
 from celery.worker.consumer.control import Control
+from kombu.asynchronous.hub import Hub
+from kombu.connection import Connection
+from kombu.message import Message
+from kombu.utils.limits import TokenBucket
 
 from celeriac.executors.processes.commands import ControlCommandHandlers
 from celeriac.executors.processes.dispatched import DispatchedReceiver
 from celeriac.executors.processes.rate_limits import SharedTokenBucket
 from celeriac.internals.worker import FixedPrefetchMixin
+from celeriac.protocols import BoundTask
 from celeriac.transports.driver import Receiver
 from celeriac.worker.consumer import Consumer
 
 
 @cache
-def build_parent_consumer_class(base: Any) -> Any:
+def build_parent_consumer_class(base: Any) -> type:
     """Return a subclass of `base` that receives messages and commands, but runs no tasks."""
 
     class ParentConsumer(FixedPrefetchMixin, base):
@@ -35,15 +40,15 @@ def build_parent_consumer_class(base: Any) -> Any:
             self.pool.require_supported_broker(self.connection)
             return super().loop_args()
 
-        def create_task_handler(self, *args: Any, **kwargs: Any) -> Any:
+        def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Message], None]:
             if isinstance(self, Consumer):
                 return super().create_task_handler(*args, **kwargs)
             return self.create_accepted_task_handler()
 
-        def create_accepted_task_handler(self, *args: Any, **kwargs: Any) -> Any:
+        def create_accepted_task_handler(self, *args: object, **kwargs: object) -> Callable[[Message], None]:
             return self.pool.dispatcher.add
 
-        def register_with_event_loop(self, hub: Any) -> None:
+        def register_with_event_loop(self, hub: Hub) -> None:
             super().register_with_event_loop(hub)
             self.pool.monitor_slots_from_event_loop(hub)
 
@@ -83,7 +88,7 @@ def build_parent_consumer_class(base: Any) -> Any:
 
 
 @cache
-def build_slot_consumer_class(base: Any) -> Any:
+def build_slot_consumer_class(base: Any) -> type:
     """Return a subclass of `base` that only consumes tasks."""
 
     class SlotBlueprint(base.Blueprint):
@@ -104,36 +109,36 @@ def build_slot_consumer_class(base: Any) -> Any:
         Blueprint = SlotBlueprint
         places_calls = False
 
-        def connect(self) -> Any:
+        def connect(self) -> Connection:
             return self.controller.connect_to_parent()
 
         @property
-        def broker_connection(self) -> Any:
+        def broker_connection(self) -> Connection:
             return self.conninfo
 
         @property
         def receiver(self) -> Receiver:
             return DispatchedReceiver(super().receiver)
 
-        def register_with_event_loop(self, hub: Any) -> None:
+        def register_with_event_loop(self, hub: Hub) -> None:
             super().register_with_event_loop(hub)
             self.controller.register_wakeup_pipe_and_health_timer(hub)
 
-        def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Any], None]:
+        def create_task_handler(self, *args: Any, **kwargs: Any) -> Callable[[Message], None]:
             handle, timer = super().create_task_handler(*args, **kwargs), self.timer
 
-            def on_task_received(message: Any) -> None:
+            def on_task_received(message: Message) -> None:
                 handle(message)
                 if timer.due_tasks:
                     timer.run_due_tasks()
 
             return on_task_received
 
-        def start_held_message(self, handle: Callable[[Any], None], message: Any) -> None:
+        def start_held_message(self, handle: Callable[[Message], None], message: Message) -> None:
             message.channel.handle_claimed(message.delivery_tag, super().start_held_message, handle, message)
             self.timer.run_due_tasks()
 
-        def bucket_for_task(self, type: Any) -> Any:  # noqa: A002 - Celery's name
+        def bucket_for_task(self, type: BoundTask) -> TokenBucket | None:  # noqa: A002 - Celery's name
             bucket = super().bucket_for_task(type)
             return bucket and SharedTokenBucket(self.controller.rate_limits, type.name, bucket.fill_rate)
 

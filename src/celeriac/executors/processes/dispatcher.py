@@ -11,6 +11,10 @@ from itertools import chain, count, groupby
 from operator import attrgetter
 from typing import Any
 
+from kombu.asynchronous.hub import Hub
+from kombu.asynchronous.timer import Entry
+from kombu.message import Message
+
 from celeriac.backends.base import RETRY_EVERY_S
 from celeriac.events import emit
 from celeriac.executors.processes.message_copy import copy_message, restore_message
@@ -67,7 +71,7 @@ class Dispatcher:
         #: The messages that are not due yet. In a slot, one could end up behind a slow task.
         self._scheduled: dict[int, FetchedMessage] = {}
         self._limited: RateLimitQueues[FetchedMessage] = RateLimitQueues(rate_limits)
-        self._limit_timer: Any = None
+        self._limit_timer: Entry | None = None
         self._numbers = count(1)
         self._size = ReadAheadSize()
         self._consumer: Any = None
@@ -80,7 +84,7 @@ class Dispatcher:
         self._receipt_at, self._gives_up_at = -math.inf, math.inf
         self._lowest_urgency, self._is_unsorted = math.inf, False
 
-    def attach(self, consumer: Any, hub: Any) -> None:
+    def attach(self, consumer: Any, hub: Hub) -> None:
         """Serve a consumer that has connected, and is about to consume."""
         # The broker has requeued the messages of an earlier connection.
         self.drain()
@@ -125,7 +129,7 @@ class Dispatcher:
 
     # Messages from the broker.
 
-    def add(self, message: Any) -> None:
+    def add(self, message: Message) -> None:
         """Take a message from the consumer."""
         channel, info = message.channel, message.delivery_info
         due_in_s = 0.0 if message.headers.get("eta") is None else _seconds_until_due(message)
@@ -196,11 +200,11 @@ class Dispatcher:
             # Other workers could run the messages that this one would read ahead.
             self._size.record_stall(time.monotonic())
 
-    def scheduled_messages(self) -> list[Any]:
+    def scheduled_messages(self) -> list[Message]:
         """Return the messages that are not due yet."""
         return [delivery.message for delivery in self._scheduled.values()]
 
-    def unclaimed_messages(self) -> list[Any]:
+    def unclaimed_messages(self) -> list[Message]:
         """Return the due messages that no slot has taken yet, oldest first."""
         return [delivery.message for delivery in chain(self._offers.unclaimed(), self._limited)]
 
@@ -287,7 +291,7 @@ class Dispatcher:
         deliveries = [self._offers.offered.pop(number, None) for number in numbers]
         return [delivery for delivery in deliveries if delivery and delivery.is_held]
 
-    def take_over(self, slot: SlotProcessHandle, *, acks_finished: bool = True) -> dict[str, Any]:
+    def take_over(self, slot: SlotProcessHandle, *, acks_finished: bool = True) -> dict[str, Message]:
         """Acknowledge the finished messages of a slot that has exited, and return its others by their tags in the slot.
 
         Args:
@@ -388,7 +392,7 @@ class Dispatcher:
 
     def _withdraw(
         self, is_selected: Callable[[FetchedMessage], bool], *, with_scheduled: bool = False
-    ) -> Sequence[Any]:
+    ) -> Sequence[Message]:
         """Remove and return the selected messages that no slot has taken, as far as they can be requeued."""
         messages = []
 
@@ -403,7 +407,7 @@ class Dispatcher:
             self._scheduled = {key: item for key, item in self._scheduled.items() if not take(item)}
         return messages
 
-    def _give_back(self, messages: Sequence[Any]) -> None:
+    def _give_back(self, messages: Sequence[Message]) -> None:
         for channel, group in groupby(messages, attrgetter("channel")):
             channel.give_back(list(group))
 
@@ -412,14 +416,14 @@ def _is_requeued(delivery: FetchedMessage) -> bool:
     return delivery.is_held and bool(delivery.message.channel.is_requeued(delivery.message))
 
 
-def _requeue(message: Any, *, has_crashed: bool) -> None:
+def _requeue(message: Message, *, has_crashed: bool) -> None:
     channel, tag = message.channel, message.delivery_tag
     (channel.mark_started if has_crashed else channel.unmark_started)(tag)
     channel.keep_for_requeue(tag, message)
     channel.basic_reject(tag, True)
 
 
-def _seconds_until_due(message: Any) -> float:
+def _seconds_until_due(message: Message) -> float:
     now = time.time()
     due_in_s: float | None = message.delivery_info.get("due_in_s")
     return (eta_if_in_future(message.headers, now) or now) - now if due_in_s is None else due_in_s

@@ -5,10 +5,13 @@ due tasks faster than it runs them, while other slots are idle.
 """
 
 import time
-from typing import Any, override
+from collections.abc import Callable
+from typing import override
 
 from celery.worker.request import Request
-from kombu.asynchronous.timer import Timer
+from kombu.asynchronous.timer import Entry, Timer
+
+from celeriac.protocols import Args, Kwargs
 
 #: A task that is due on the broker's clock may be this early on the worker's. The slot waits for it.
 _CLOCK_DIFFERENCE_S = 1.0
@@ -19,10 +22,17 @@ class SlotTimer(Timer):
 
     def __init__(self) -> None:
         super().__init__(max_interval=60.0)
-        self.due_tasks: list[tuple[float, Any]] = []
+        self.due_tasks: list[tuple[float, Entry]] = []
 
     @override
-    def call_at(self, eta: Any, fun: Any, args: Any = (), kwargs: Any = None, priority: int = 0) -> Any:
+    def call_at(
+        self,
+        eta: float,
+        fun: Callable[..., object],
+        args: Args = (),
+        kwargs: Kwargs | None = None,
+        priority: int = 0,
+    ) -> Entry | None:
         """Schedule a call for the monotonic time `eta`."""
         latest = time.monotonic() + _CLOCK_DIFFERENCE_S
         if not (args and isinstance(args[0], Request) and eta <= latest):

@@ -5,17 +5,20 @@ a running task whatever the task is doing. A `Dispatcher` passes messages to the
 """
 
 import pickle
-from typing import Any
 
 from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from kombu.message import Message
 from kombu.serialization import prepare_accept_content
+from kombu.transport.base import StdChannel
 from kombu.utils.imports import symbol_by_name
 lazy from celery import Celery
 
 from celeriac.fast_paths.json import FastJsonDecodeMixin
 from celeriac.internals.kombu import mark_acked_without_notifying_broker
+from celeriac.protocols import WorkerConsumer
 from celeriac.security import message_before_decryption, message_guard_of
+from celeriac.transports.driver import DeliveryTag
+lazy from celeriac.worker.request import Request
 
 _SCALARS = (str, int, float, bool, type(None))
 
@@ -26,7 +29,7 @@ class _RestoredMessage(FastJsonDecodeMixin, Message):
     copy = b""
 
 
-def copy_message(message: Any) -> bytes:
+def copy_message(message: Message) -> bytes:
     """Serialize a message as it was received, still encrypted, because a dead letter contains the original."""
     received = message_before_decryption(message)
     body, headers = received.body, received.headers
@@ -44,7 +47,9 @@ def copy_message(message: Any) -> bytes:
         return pickle.dumps((fields, scalars), pickle.HIGHEST_PROTOCOL)
 
 
-def restore_message(copy: bytes, channel: Any = None, delivery_tag: Any = None) -> Message:
+def restore_message(
+    copy: bytes, channel: StdChannel | None = None, delivery_tag: DeliveryTag | None = None
+) -> Message:
     """Return a copied message. It can be settled on `channel`, and without one it counts as acknowledged."""
     fields, headers = pickle.loads(copy)  # noqa: S301 - written by this worker's own processes
     body, content_type, content_encoding, delivery_info, properties = fields
@@ -56,7 +61,9 @@ def restore_message(copy: bytes, channel: Any = None, delivery_tag: Any = None) 
     return message
 
 
-def build_request(app: Celery, consumer: Any, message: Any, errors: tuple[Any, ...] = ()) -> Any:
+def build_request(
+    app: Celery, consumer: WorkerConsumer, message: Message, errors: tuple[type[Exception], ...] = ()
+) -> Request:
     """Return the task's `Request` for a message, as Celery's strategy builds it.
 
     Args:

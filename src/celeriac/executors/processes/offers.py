@@ -3,9 +3,9 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import count, islice
-from typing import Any
 
 import msgspec
+from kombu.message import Message
 
 from celeriac.executors.processes.task_socket import TaskSocket
 from celeriac.system.waker import EventLoopWaker
@@ -20,7 +20,7 @@ class FetchedMessage(msgspec.Struct):
         is_marked: Whether the channel has been told that its task is running.
     """
 
-    message: Any
+    message: Message
     content: bytes
     received_at: float
     is_held: bool

@@ -11,9 +11,12 @@ from itertools import chain
 from typing import Any, override
 
 from celery.worker import state
+from celery.worker.request import Request
+from kombu.message import Message
 from kombu.utils.limits import TokenBucket
 
 from celeriac.message import TaskMessage
+from celeriac.protocols import WorkerConsumer
 from celeriac.system.private_files import open_anonymous_file
 
 #: A digest of the task's name, and the monotonic time of its latest start.
@@ -59,7 +62,7 @@ class SharedTokenBucket(TokenBucket):
         self._turn_at: float | None = None
 
     @override
-    def add(self, item: tuple[Any, int]) -> None:
+    def add(self, item: tuple[Request, int]) -> None:
         """Add a request and its cost in tokens. One that has already waited in the parent goes first, at no cost."""
         request = item[0]
         if request.message.delivery_info.get(_LIMITED_BY_PARENT):
@@ -102,7 +105,7 @@ class RateLimitQueues[T]:
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self._queues.values())
 
-    def mark_if_limited(self, message: Any, consumer: Any) -> None:
+    def mark_if_limited(self, message: Message, consumer: WorkerConsumer) -> None:
         """Mark a message that must wait here. A slot applies the limit to any other, or discards it without waiting."""
         name = message.headers.get("task")
         if not isinstance(name, str) or not _interval_s(consumer, name):
@@ -111,13 +114,13 @@ class RateLimitQueues[T]:
         if not task.has_expired and task.id not in state.revoked:
             message.delivery_info[_LIMITED_BY_PARENT] = True
 
-    def add_if_marked(self, message: Any, item: T) -> bool:
+    def add_if_marked(self, message: Message, item: T) -> bool:
         """Add the item of a message that `mark_if_limited` has marked, and return whether it had."""
         if is_marked := _LIMITED_BY_PARENT in message.delivery_info:
             self._queues.setdefault(message.headers["task"], deque()).append(item)
         return is_marked
 
-    def release(self, consumer: Any) -> tuple[list[T], float | None]:
+    def release(self, consumer: WorkerConsumer) -> tuple[list[T], float | None]:
         """Remove the items that may start. Return them, and the seconds until the next one may, if any remain."""
         released: list[T] = []
         waits_s = []

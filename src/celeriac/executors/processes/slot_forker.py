@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from celery.worker.consumer.events import Events
+from kombu.asynchronous.hub import Hub
 lazy from celery import Celery
 
 from celeriac.executors.processes.child import SlotProcessController
@@ -15,6 +16,7 @@ from celeriac.executors.processes.rate_limits import SharedRateLimitFile
 from celeriac.executors.processes.slot import SlotLink, SlotProcessHandle
 from celeriac.executors.processes.slot_worker import SlotWorker
 from celeriac.executors.processes.task_socket import TaskSocket
+from celeriac.protocols import WorkerConsumer
 
 #: The open files that a process needs for each slot of its worker, and for everything else.
 _FILES_PER_SLOT, _OTHER_FILES = 10, 768
@@ -50,7 +52,7 @@ class SlotProcessForker:
         gc.collect()
 
     def start(
-        self, slot: SlotProcessHandle, *, others: Iterable[SlotProcessHandle], consumer: Any, hub: Any
+        self, slot: SlotProcessHandle, *, others: Iterable[SlotProcessHandle], consumer: Any, hub: Hub
     ) -> None:
         """Fork a process for a slot.
 
@@ -103,7 +105,7 @@ def allow_open_files_for(slots: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (needed if hard < 0 else min(needed, hard), hard))
 
 
-def sends_task_events(consumer: Any) -> bool:
+def sends_task_events(consumer: WorkerConsumer) -> bool:
     """Return whether the worker currently sends task events, which remote control can change."""
     sender = consumer.event_dispatcher or consumer.blueprint.steps.get(Events.name)
     return sender is not None and sender.enabled and (not sender.groups or "task" in sender.groups)

@@ -1,7 +1,8 @@
 """Read-only inspection of the PostgreSQL broker. It never creates the tables."""
 
 from collections.abc import Collection, Sequence
-from typing import Any
+
+lazy from psycopg.rows import TupleRow
 
 from celeriac.pending.search_limits import PAGE_BYTES
 from celeriac.transports.admin import (
@@ -86,7 +87,7 @@ class PostgresAdmin(SqlAdmin):
     def _has_messages(self, queue: str) -> bool:
         return bool(self._database.execute_if_tables_exist(_HAS_MESSAGES, {"queue": queue}))
 
-    def _compare_ids(self, task_id: str, queue: str | None, selection: str) -> Sequence[Any]:
+    def _compare_ids(self, task_id: str, queue: str | None, selection: str) -> Sequence[TupleRow]:
         rows = self._database.execute_if_tables_exist(
             "SELECT max(id) FILTER (WHERE task_id = %s AND queue = coalesce(%s, queue)), count(*), min(id) FROM"
             f" (SELECT id, task_id, queue FROM {{schema}}.celeriac_messages WHERE {selection} LIMIT %s) AS page",
@@ -110,7 +111,7 @@ class PostgresAdmin(SqlAdmin):
         )
         return rows[0] if rows else (0, 0, 0)
 
-    def _search_page(self, text: str, after_id: int, last_id: int) -> list[Any]:
+    def _search_page(self, text: str, after_id: int, last_id: int) -> list[TupleRow]:
         values = {"text": text.encode("utf-8", "surrogatepass"), "after_id": after_id, "last_id": last_id}
         return self._database.execute_if_tables_exist(_SEARCH_PAGE, values, timeout_s=SLOW_TIMEOUT_S)
 

@@ -4,6 +4,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+lazy from kombu.message import Message
+
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.transports.channel import LeasingChannel
@@ -19,6 +21,7 @@ from celeriac.transports.postgres.rows import (
     to_postgres_array_literal,
 )
 from celeriac.transports.postgres.sending import MessageWriter
+lazy from celeriac.transports.postgres.transport import Transport
 
 #: Replaces a message with its dead letter. A message that was consumed without acknowledgement has no row any more.
 _DEAD_LETTER = """
@@ -40,7 +43,7 @@ WHERE m.claim IS DISTINCT FROM held.claim
 """
 
 
-class Channel(LeasingChannel, MessageEditingChannel):
+class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingChannel):
     """A kombu channel of the PostgreSQL broker. All channels of a connection share its lease.
 
     Attributes:
@@ -48,7 +51,7 @@ class Channel(LeasingChannel, MessageEditingChannel):
         needing_start_mark: The delivered messages whose loss raises their number only once their start is recorded.
     """
 
-    def __init__(self, connection: Any, **kwargs: Any) -> None:
+    def __init__(self, connection: Transport, **kwargs: Any) -> None:
         self.started: set[UnackedMessageRef] = set()
         self.needing_start_mark: set[UnackedMessageRef] = set()
         super().__init__(connection, **kwargs)
@@ -61,7 +64,12 @@ class Channel(LeasingChannel, MessageEditingChannel):
         return self.consumed_queue_names
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Message], object],
+        consumer_tag: str,
+        **kwargs: Any,
     ) -> None:
         super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
         self._delivery.allow_immediate_query()

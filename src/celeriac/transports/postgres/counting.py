@@ -5,7 +5,9 @@ A maintained counter would add a contended write to every send and every acknowl
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+lazy from psycopg.rows import TupleRow
 
 from celeriac.connections.sampling import SAMPLED_PAGES, page_count_sql, page_sample_sql
 from celeriac.transports.admin import DEFERRAL_REASONS, DeferredMessageCount, QueueState
@@ -99,8 +101,8 @@ def count_queues(database: BrokerDatabase, only: Collection[str] | None) -> list
     return [_to_queue_state(name, queues[name]) for name in sorted(queues)]
 
 
-def _read_parts(database: BrokerDatabase, only: Collection[str] | None) -> list[Any]:
-    values: dict[str, Any] = {"only": None if only is None else list(only)}
+def _read_parts(database: BrokerDatabase, only: Collection[str] | None) -> list[TupleRow]:
+    values: dict[str, object] = {"only": None if only is None else list(only)}
     ((pages,),) = database.execute_if_tables_exist(page_count_sql(_MESSAGES)) or [(0,)]
     if pages <= SAMPLED_PAGES:
         return database.execute_if_tables_exist(_STATEMENT.replace("{parts}", _EXACT_PARTS), values)

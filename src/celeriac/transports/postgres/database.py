@@ -11,6 +11,7 @@ from celeriac.transports.postgres import errors
 # isort: split
 import psycopg
 from psycopg.abc import Params
+from psycopg.rows import TupleRow
 
 from celeriac.connections.postgres_connection import AutocommitConnection, create_tables, read_format_version
 from celeriac.connections.postgres_pool import ConnectionPool, PoolLimits, get_shared_connection_pool
@@ -70,7 +71,7 @@ class BrokerDatabase:
 
     def execute_creating_tables(
         self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0
-    ) -> list[Any]:
+    ) -> list[TupleRow]:
         """Run and commit a statement, creating the tables first if necessary. Return its rows."""
         with self.borrow_connection() as session:
             self._find_or_create_tables(session, create=True)
@@ -78,13 +79,13 @@ class BrokerDatabase:
 
     def execute_if_tables_exist(
         self, statement: str, values: Params | None = None, *, timeout_s: float = 0.0
-    ) -> list[Any]:
+    ) -> list[TupleRow]:
         """Run a statement like `execute_creating_tables`, but return no rows if the tables do not exist."""
         with self.borrow_connection() as session:
             has_tables = self._find_or_create_tables(session, create=False)
             return self._execute(session, statement, values, timeout_s) if has_tables else []
 
-    def read_from_indexes(self, statement: str, values: Params) -> list[Any]:
+    def read_from_indexes(self, statement: str, values: Params) -> list[TupleRow]:
         """Run a query like `execute_if_tables_exist`, with a plan that does not depend on the table's statistics."""
         with self.borrow_connection() as session:
             if not self._find_or_create_tables(session, create=False):
@@ -133,7 +134,7 @@ class BrokerDatabase:
 
     def _execute(
         self, session: AutocommitConnection, statement: str, values: Params | None, timeout_s: float
-    ) -> list[Any]:
+    ) -> list[TupleRow]:
         session.timeout_s = max(session.timeout_s, timeout_s)
         # Only function calls are prepared. The cached plan of any other statement could date from an empty table.
         is_call = statement.startswith("SELECT * FROM {schema}.") and not session.is_pooled

@@ -9,6 +9,7 @@ from celeriac.errors import BrokerError
 from celeriac.transports import delivery
 from celeriac.transports.message_rows import StoredMessageRow, row_to_kombu_payload
 from celeriac.transports.pacing import BATCH_MAX
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.postgres.database import SLOW_TIMEOUT_S
 from celeriac.transports.postgres.lease import random_bigint
 from celeriac.transports.postgres.pacing import FetchSchedule
@@ -75,7 +76,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         # It grows with the duration of rescans, so that a fetch on a silent connection does not get the longest one.
         self._rescan_timeout_s = 0.0
 
-    def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: FetchedMessage) -> KombuPayload | None:
         transport, (held, stored) = self._channel.connection, item
         payload = row_to_kombu_payload(stored, held.tag)
         if held.claim and stored.redelivered:

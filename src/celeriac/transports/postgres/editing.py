@@ -1,7 +1,8 @@
 """Listing, cancelling and rescheduling individual messages."""
 
 from collections.abc import Collection, Sequence
-from typing import Any
+
+lazy from psycopg.rows import TupleRow
 
 from celeriac.message import TaskMessage
 from celeriac.message.codec import rewrite_envelope
@@ -17,7 +18,7 @@ from celeriac.transports.postgres.rows import (
     to_stored_row,
 )
 from celeriac.transports.postgres.schema import NOW, clock_offset_sql
-from celeriac.transports.sql import SEARCHED_COLUMNS, Waiting, search_sql
+from celeriac.transports.sql import SEARCHED_COLUMNS, RowMessage, Waiting, search_sql
 
 _ROWS = f"SELECT {SEARCHED_COLUMNS} FROM {{schema}}.celeriac_messages"
 #: The highest lane is delivered first.
@@ -87,7 +88,7 @@ class MessageEditingChannel(PublishingChannel):
 
     def _search_waiting_tasks(
         self, queues: Sequence[str], choice: MessageFilter, waiting: Waiting, after_id: int | None, limit: int
-    ) -> list[Any]:
+    ) -> list[TupleRow]:
         task_ids = None if choice.ids is None else list(map(escape_text_for_postgres, choice.ids))
         page = _FIRST_ROWS[waiting] if after_id is None else f"{_ROWS} WHERE id > %(after_id)s ORDER BY id"
         rows = self.database.read_from_indexes(
@@ -96,7 +97,7 @@ class MessageEditingChannel(PublishingChannel):
         )
         return rows or [(0, None, None, None, 0)]
 
-    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[Any]:
+    def _mark_revoked_and_hide(self, ids: Sequence[int], until: float | None) -> list[RowMessage]:
         condition = "m.id = ANY(%s::bigint[]) AND m.owner IS NULL"
         messages = self._read_unrevoked_messages(condition, to_postgres_array_literal(ids))
         if until is None or not messages:
@@ -110,11 +111,11 @@ class MessageEditingChannel(PublishingChannel):
         hidden = {number for (number,) in self.database.execute_creating_tables(_WITHDRAW, values)}
         return [message for message in messages if message.celeriac_stored.id in hidden]
 
-    def _read_unrevoked_messages(self, condition: str, *values: Any) -> list[Any]:
+    def _read_unrevoked_messages(self, condition: str, *values: object) -> list[RowMessage]:
         rows = self.database.execute_if_tables_exist(f"{_MESSAGES} WHERE {condition} ORDER BY m.id", values)
         return self._to_unrevoked_messages(map(to_stored_row, rows))
 
-    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+    def delete_hidden_messages(self, messages: Sequence[RowMessage]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
         self.database.execute_if_tables_exist(
@@ -138,7 +139,7 @@ class MessageEditingChannel(PublishingChannel):
         """Make delayed messages ready before they are due, and return their number."""
         return len(self.database.execute_if_tables_exist(_MAKE_READY_EARLY, (queue, at_most)))
 
-    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
+    def replace_delayed_message(self, message: RowMessage, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned.
 
         Return False if it has changed or is no longer delayed.

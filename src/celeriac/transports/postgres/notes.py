@@ -5,9 +5,12 @@ role may run.
 """
 
 from collections.abc import Sequence
-from typing import Any
+
+lazy from kombu.connection import Connection
 
 from celeriac.transports.driver import NoteStore
+lazy from celeriac.transports.postgres.channel import Channel
+lazy from celeriac.transports.postgres.database import BrokerDatabase
 
 _PREFIX = "celeriac.note."
 _READ = "SELECT name, type FROM {schema}.celeriac_exchanges WHERE name = ANY(%s::text[])"
@@ -21,7 +24,7 @@ _DELETE = "DELETE FROM {schema}.celeriac_exchanges WHERE name = %s"
 class PostgresNotes(NoteStore):
     """Stores notes through a kombu connection. Reading creates no tables."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     def read(self, names: Sequence[str]) -> dict[str, str]:
@@ -35,5 +38,6 @@ class PostgresNotes(NoteStore):
         self._database.execute_if_tables_exist(_DELETE, (_PREFIX + name,))
 
     @property
-    def _database(self) -> Any:
-        return self._connection.default_channel.database
+    def _database(self) -> BrokerDatabase:
+        channel: Channel = self._connection.default_channel
+        return channel.database

@@ -13,6 +13,7 @@ from celeriac.transports.postgres.database import SLOW_TIMEOUT_S, BrokerDatabase
 from celeriac.transports.postgres.rows import receipt_of_key
 from celeriac.transports.postgres.schema import NOW, PLANS_EXCHANGE
 from celeriac.transports.sql import SqlChannel
+lazy from celeriac.transports.postgres.transport import Transport
 
 #: The number of messages that a purge deletes in one transaction.
 _PURGE_BATCH_SIZE = 20_000
@@ -63,7 +64,7 @@ class LazyQueueDeclareReply:
 class PublishingChannel(SqlChannel):
     """Publishes messages, and stores exchanges, queues and bindings in the database."""
 
-    def __init__(self, connection: Any, **kwargs: Any) -> None:
+    def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.database: BrokerDatabase = connection.database
         self._sender = connection.writer
@@ -132,7 +133,7 @@ class PublishingChannel(SqlChannel):
 
     @override
     def queue_bind(
-        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
+        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: object, **__: object
     ) -> None:
         binding = (exchange or "amq.direct", routing_key or "", queue)
         statement = "INSERT INTO {schema}.celeriac_bindings VALUES (%s, %s, %s) ON CONFLICT DO NOTHING"
@@ -140,7 +141,7 @@ class PublishingChannel(SqlChannel):
 
     @override
     def queue_unbind(
-        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: Any, **__: Any
+        self, queue: str, exchange: str | None = None, routing_key: str = "", *_: object, **__: object
     ) -> None:
         binding = (exchange or "amq.direct", routing_key or "", queue)
         self.connection.declarations.get(queue, {}).pop(binding, None)
@@ -151,7 +152,7 @@ class PublishingChannel(SqlChannel):
 
     @override
     def queue_delete(
-        self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: object
     ) -> None:
         readers = "SELECT 1 FROM {schema}.celeriac_consumers WHERE %s = ANY(queues)"
         if (if_empty and self.count_waiting(queue)) or (

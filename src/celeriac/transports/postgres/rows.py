@@ -2,20 +2,21 @@
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
 
 import msgspec
+lazy from psycopg.rows import TupleRow
 
 from celeriac.message import TaskMessage, wire
 from celeriac.transports.admin import DEFERRAL_REASONS
 from celeriac.transports.message_rows import StoredMessageRow, payload_to_message_row
-from celeriac.transports.payload import Body
+from celeriac.transports.payload import Body, KombuPayload
 
 #: The property under which a message remembers an unconfirmed send, as on Redis.
 ATTEMPT = "celeriac-attempt"
 #: The envelope key of a delayed message that was made ready before it was due.
-IS_EARLY = "celeriac-early"
+IS_EARLY: Final = "celeriac-early"
 #: The columns that `to_stored_row` reads, from `celeriac_messages AS m` and `celeriac_payloads AS p`.
 STORED_ROW_COLUMNS = (
     "m.id, m.queue, m.priority, m.deliveries, m.redelivered, m.sent, m.task_id, m.task, "
@@ -65,7 +66,7 @@ class UnackedMessageRef(NamedTuple):
 
 
 def encode_message_columns_and_content(
-    message: Mapping[str, Any], queue: str, now: float, copy: int = 0, keep_keys_s: int = wire.KEEP_KEYS_S
+    message: KombuPayload, queue: str, now: float, copy: int = 0, keep_keys_s: int = wire.KEEP_KEYS_S
 ) -> tuple[MessageColumns, bytes, bytes | None]:
     """Return the columns, envelope and body of a kombu payload. `copy` numbers the queues that it is routed to."""
     if ATTEMPT in message["properties"]:
@@ -114,7 +115,7 @@ def encode_body(body: Body) -> bytes | None:
     return body.encode("utf-8", "surrogatepass") if isinstance(body, str) else body
 
 
-def to_stored_row(row: Sequence[Any]) -> StoredMessageRow:
+def to_stored_row(row: TupleRow) -> StoredMessageRow:
     """Convert a row that starts with the `STORED_ROW_COLUMNS` columns."""
     body = row[9]
     if row[10] and body is not None:

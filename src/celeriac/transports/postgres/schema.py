@@ -1,12 +1,12 @@
 """The broker's SQL for other programs to run: migrations, autoscalers and the application's transactions."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from importlib.resources import files
-from typing import Any
 
 from celeriac.plan.postgres import PostgresUrl
 from celeriac.system.clock import SYSTEM
 from celeriac.transports.lease_timing import LeaseTiming
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.postgres.rows import encode_message_columns_and_content
 
 VERSION = 1
@@ -63,8 +63,8 @@ def build_backlog_count_query(schema: str, queues: Iterable[str]) -> str:
 
 
 def build_message_insert_statement(
-    schema: str, queue: str, message: Mapping[str, Any]
-) -> tuple[str, dict[str, Any]]:
+    schema: str, queue: str, message: KombuPayload
+) -> tuple[str, dict[str, object]]:
     """Return a statement and its parameters that store a kombu payload in the caller's transaction.
 
     The statement locks no existing row and sends no notification. It ignores idempotency keys and length limits.

@@ -3,9 +3,9 @@
 import os
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,6 +19,7 @@ from celeriac.transports.deferred import (
 )
 from celeriac.transports.driver import GATE
 from celeriac.transports.message_rows import to_payload
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.postgres.pacing import BurstDetector
 from celeriac.transports.postgres.parking import GatedSender
 from celeriac.transports.postgres.rows import (
@@ -163,11 +164,11 @@ class MessageWriter:
         request = self._build_request(receipt, batch, {"confirmed": receipt}, is_retry=False)
         self._transport.database.add_to_transaction(session, *request)
 
-    def _encode(self, payload: Mapping[str, Any], queue: str, now: float, copy: int = 0) -> EncodedMessage:
+    def _encode(self, payload: KombuPayload, queue: str, now: float, copy: int = 0) -> EncodedMessage:
         return encode_message_columns_and_content(payload, queue, now, copy, self._transport.keep_keys_s)
 
     def _build_request(
-        self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, Any], *, is_retry: bool
+        self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, object], *, is_retry: bool
     ) -> SendRequest:
         messages = [columns for columns, _, _ in batch]
         request = {
@@ -239,7 +240,7 @@ class MessageWriter:
         if len(batch) > 1:
             discount_own_work(encoding_since)
 
-        options: dict[str, Any] = {}
+        options: dict[str, object] = {}
         if limits := self._queue_length_limits_to_check(adds):
             options["limits"] = limits
         if not any(message.is_persistent for message in outgoing):
@@ -274,7 +275,7 @@ class MessageWriter:
                 message.message["properties"].pop(ATTEMPT, None)
         return {columns.queue for columns, _, _ in batch}
 
-    def _queue_length_limits_to_check(self, adds: Counter[str]) -> dict[str, Any]:
+    def _queue_length_limits_to_check(self, adds: Counter[str]) -> dict[str, dict[str, object]]:
         limits = {}
         for queue, number in adds.items():
             count = self._counts.get(queue)

@@ -1,8 +1,11 @@
 """The kombu transport of the PostgreSQL broker."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from importlib.metadata import version
 from typing import Any, override
+
+lazy from kombu.connection import Connection
+lazy from kombu.transport.base import Transport as BaseTransport
 
 from celeriac.plan.brokers import POSTGRES
 from celeriac.redaction import redacted_url
@@ -13,6 +16,7 @@ from celeriac.transports.postgres.lease import Lease
 from celeriac.transports.postgres.notifier import get_shared_notifier
 from celeriac.transports.postgres.sending import MessageWriter
 from celeriac.transports.sql import SqlTransport
+lazy from celeriac.transports.channel import LeasingChannel
 
 
 class Transport(SqlTransport):
@@ -32,10 +36,10 @@ class Transport(SqlTransport):
     driver_type = "postgresql"
     driver_name = "psycopg"
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.database = BrokerDatabase(
-            parse_broker_url_or_raise(client.hostname),
+            parse_broker_url_or_raise(client.hostname or ""),
             ConnectionOptions.from_transport_options(self._options),
         )
         self.plan_name: str | None = self._options.get("plan_name")
@@ -43,7 +47,7 @@ class Transport(SqlTransport):
         self.writer = MessageWriter(self)
         self._creates_tables_on_connect = False
         #: The statements that declared each queue and its bindings.
-        self.declarations: dict[str, dict[object, tuple[str, Any]]] = {}
+        self.declarations: dict[str, dict[object, tuple[str, Sequence[object]]]] = {}
 
     @override
     def driver_version(self) -> str:
@@ -63,13 +67,13 @@ class Transport(SqlTransport):
         self._creates_tables_on_connect = True
 
     @override
-    def establish_connection(self) -> Any:
+    def establish_connection(self) -> BaseTransport:
         if self._creates_tables_on_connect:
             self.database.has_tables(create=True)
         with self.database.borrow_connection():
             return super().establish_connection()
 
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: BaseTransport) -> None:
         try:
             super().close_connection(connection)
         finally:
@@ -79,7 +83,9 @@ class Transport(SqlTransport):
         """Wake the consumers of queues whose messages have been committed."""
         self.notifier.notify(self.database, queues)
 
-    def declare_and_remember(self, queue: str, binding: object, statement: str, values: Any) -> None:
+    def declare_and_remember(
+        self, queue: str, binding: object, statement: str, values: Sequence[object]
+    ) -> None:
         """Run the statement that declares a queue or a binding, and remember it so that it can be repeated."""
         self.database.execute_creating_tables(statement, values)
         self.declarations.setdefault(queue, {})[binding] = statement, values
@@ -90,5 +96,5 @@ class Transport(SqlTransport):
             for statement, values in list(self.declarations.get(queue, {}).values()):
                 self.database.execute_creating_tables(statement, values)
 
-    def _new_lease(self, channel: Any) -> Lease:
+    def _new_lease(self, channel: LeasingChannel) -> Lease:
         return Lease(self, name=self._options.get("consumer_name"), on_tick=self._run_channel_maintenance)

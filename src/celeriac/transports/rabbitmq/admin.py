@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 from http.client import HTTPException
 from typing import Any
 
+from kombu.connection import Connection
 from kombu.exceptions import ChannelError
 from msgspec.structs import replace
 
@@ -30,7 +31,7 @@ class RabbitMQAdmin(CountOnlyBrokerAdmin):
         super().__init__(settings)
         self._api_retry_at = 0.0
 
-    def read_queues(self, connection: Any, only: Collection[str] | None) -> list[QueueState]:
+    def read_queues(self, connection: Connection, only: Collection[str] | None) -> list[QueueState]:
         virtual_host = connection.virtual_host or "/"
         listing = self._query_management_api(management.list_queues, virtual_host)
         details = {queue["name"]: queue for queue in listing or ()}
@@ -49,7 +50,7 @@ class RabbitMQAdmin(CountOnlyBrokerAdmin):
                     states.append(QueueState(name=DELAYED, ready=0, delayed=delayed))
         return states
 
-    def _read_queue_state(self, connection: Any, name: str) -> QueueState:
+    def _read_queue_state(self, connection: Connection, name: str) -> QueueState:
         try:
             return super().read_queues(connection, [name])[0]
         except (TimeoutError, ChannelError) as error:

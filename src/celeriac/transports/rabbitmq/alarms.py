@@ -7,10 +7,10 @@ open, and publishes nothing to that server until RabbitMQ unblocks the connectio
 
 import threading
 from contextlib import suppress
-from typing import Any
 
 from celeriac.events import emit
 from celeriac.system.forks import ProcessLocal
+lazy from celeriac.transports.rabbitmq.transport import Connection
 
 
 class BlockedConnections:
@@ -18,9 +18,9 @@ class BlockedConnections:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._connections: dict[str, Any] = {}
+        self._connections: dict[str, Connection] = {}
 
-    def take_over_if_blocked(self, connection: Any) -> bool:
+    def take_over_if_blocked(self, connection: Connection) -> bool:
         """Take over a blocked py-amqp connection. Return False if the caller must close it instead."""
         with self._lock:
             if connection.host in self._connections:
@@ -40,7 +40,7 @@ class BlockedConnections:
             return bool(self._connections) if address is None else address in self._connections
 
 
-def _is_still_blocked(connection: Any) -> bool:
+def _is_still_blocked(connection: Connection) -> bool:
     try:
         connection.process_available_frames()
     except Exception:  # The connection is lost, so it has no further information.

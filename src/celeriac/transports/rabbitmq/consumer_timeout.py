@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any
 
+from amqp.channel import Channel
 from amqp.exceptions import PreconditionFailed
 
 from celeriac.events import emit
@@ -29,7 +30,7 @@ _MARGIN = 2
 _SUGGESTED_WITHOUT_LIMIT_S = 86_400.0
 
 
-def stated_timeout_s(transport_options: Mapping[str, Any]) -> float | None:
+def stated_timeout_s(transport_options: Mapping[str, object]) -> float | None:
     """Return the server's consumer timeout, if the transport options state it.
 
     Raises:
@@ -38,7 +39,7 @@ def stated_timeout_s(transport_options: Mapping[str, Any]) -> float | None:
     return seconds_option(transport_options, RABBITMQ.ack_timeout_setting)
 
 
-def assumed_timeout_s(transport_options: Mapping[str, Any] | None) -> float:
+def assumed_timeout_s(transport_options: Mapping[str, object] | None) -> float:
     """Return the timeout that the transport options state, or else RabbitMQ's default."""
     assert RABBITMQ.ack_timeout is not None
     return stated_timeout_s(transport_options or {}) or RABBITMQ.ack_timeout.total_seconds()
@@ -50,7 +51,7 @@ def timeout_ms(hold_s: float, stated_s: float | None, queue_arguments: Mapping[s
     return int(max(timeout_s * 1000, queue_arguments.get(ARGUMENT, 0)))
 
 
-def queue_accepts_timeout(channel: Any, queue: str) -> bool:
+def queue_accepts_timeout(channel: Channel, queue: str) -> bool:
     """Return whether a queue of unknown type accepts a consumer with a timeout, without starting one.
 
     RabbitMQ names the first argument that the queue's type does not support, and no type supports both of these.

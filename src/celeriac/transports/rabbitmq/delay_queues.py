@@ -21,6 +21,7 @@ from typing import Any
 
 from amqp import Channel, spec
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
+from amqp.protocol import queue_declare_ok_t
 from kombu.connection import Connection
 from kombu.transport.native_delayed_delivery import (
     CELERY_DELAYED_DELIVERY_EXCHANGE,
@@ -30,6 +31,7 @@ from kombu.transport.native_delayed_delivery import (
     declare_native_delayed_delivery_exchanges_and_queues,
     level_name,
 )
+from kombu.transport.virtual.base import Channel as VirtualChannel
 
 from celeriac.events import emit
 from celeriac.transports.rabbitmq import management
@@ -66,7 +68,7 @@ def delay_exit_queue_name(queue: str) -> str:
     return f"{PREFIX}for_{queue}"
 
 
-def exit_queue_arguments(queue: str) -> dict[str, Any]:
+def exit_queue_arguments(queue: str) -> dict[str, object]:
     """Return the arguments of the queue that forwards due messages to `queue`."""
     return {
         "x-queue-type": "quorum",
@@ -89,7 +91,7 @@ def sample_delay_queue_and_exchange_names(queues: Iterable[str]) -> list[str]:
     return [LEVELS[-1], LEVELS[0], CELERY_DELAYED_DELIVERY_EXCHANGE, *map(delay_exit_queue_name, queues)]
 
 
-def configured_delay_queue_expiry_s(transport_options: Mapping[str, Any]) -> float | None:
+def configured_delay_queue_expiry_s(transport_options: Mapping[str, object]) -> float | None:
     """Return the expiry period of the delay queues, if the transport options state one.
 
     Raises:
@@ -98,7 +100,7 @@ def configured_delay_queue_expiry_s(transport_options: Mapping[str, Any]) -> flo
     return seconds_option(transport_options, _EXPIRY_OPTION)
 
 
-def count_delayed_messages(channel: Any) -> int:
+def count_delayed_messages(channel: Channel) -> int:
     """Return the total number of messages in RabbitMQ's delay queues."""
     total = 0
     for name in LEVELS:
@@ -113,7 +115,7 @@ def count_delayed_messages(channel: Any) -> int:
     return total
 
 
-def _has_delay_exchanges(channel: Any) -> bool:
+def _has_delay_exchanges(channel: Channel) -> bool:
     try:
         channel.exchange_declare(CELERY_DELAYED_DELIVERY_EXCHANGE, "topic", passive=True)
     except NotFound, AccessRefused:
@@ -228,7 +230,7 @@ class DelayQueues:
                 self._workers = max([1, *(reply.consumer_count for reply in replies if reply)])
         return self._workers
 
-    def _refresh_needed_delay_queues(self, channel: Any, queues: Collection[str]) -> bool | None:
+    def _refresh_needed_delay_queues(self, channel: Channel, queues: Collection[str]) -> bool | None:
         if not _has_delay_exchanges(channel):
             return None
         counts = [_declare_queue_passively(channel, name) for name in LEVELS]
@@ -242,7 +244,7 @@ class DelayQueues:
         self._ensure_delay_queues(channel, LEVELS[highest:], {*queues, *self._exit_queues})
         return True
 
-    def _ensure_delay_queues(self, channel: Any, levels: Iterable[str], queues: Iterable[str]) -> None:
+    def _ensure_delay_queues(self, channel: Channel, levels: Iterable[str], queues: Iterable[str]) -> None:
         missing = [name for name in levels if not self._restart_queue_expiry(channel, name)]
         if missing and self._has_declared_levels:
             emit("broker", "rabbitmq.delay_queue_missing", error=", ".join(missing))
@@ -258,7 +260,7 @@ class DelayQueues:
             elif exit_queue is None or not self._restart_queue_expiry(channel, exit_queue):
                 self._declare_exit_queue(channel, queue)
 
-    def _declare_exit_queue(self, channel: Any, queue: str) -> None:
+    def _declare_exit_queue(self, channel: Channel, queue: str) -> None:
         name = delay_exit_queue_name(queue)
         try:
             channel.queue_declare(
@@ -272,7 +274,7 @@ class DelayQueues:
         self._exit_queues[queue] = name
         self._restart_queue_expiry(channel, name)
 
-    def _bind_without_exit_queue(self, channel: Any, queue: str) -> None:
+    def _bind_without_exit_queue(self, channel: Channel, queue: str) -> None:
         """Bind a task queue directly to the delay exchange, because the user may not declare a forwarding queue."""
         channel.queue_bind(queue, *delay_exit_exchange_and_binding_key(queue))
         self._exit_queues[queue] = queue
@@ -281,7 +283,7 @@ class DelayQueues:
     def _was_recently_used(self, name: str) -> bool:
         return name in self._used_at and time.monotonic() - self._used_at[name] < _RECENT_USE_S
 
-    def _restart_queue_expiry(self, channel: Any, name: str) -> bool:
+    def _restart_queue_expiry(self, channel: Channel, name: str) -> bool:
         """Restart a queue's expiry timer. Return False if the queue does not exist."""
         if self._was_recently_used(name):
             return True
@@ -296,7 +298,7 @@ class DelayQueues:
         self._used_at[name] = time.monotonic()
         return True
 
-    def _run_with_reconnect(self, action: Callable[[Any], Any]) -> Any:
+    def _run_with_reconnect[T](self, action: Callable[[Channel], T]) -> T:
         if self._connection is not None:
             connection_errors = self._connection.connection_errors
             try:
@@ -308,7 +310,7 @@ class DelayQueues:
         self._connection = self._connect()
         return self._run_on_new_channel(action)
 
-    def _run_on_new_channel(self, action: Callable[[Any], Any]) -> Any:
+    def _run_on_new_channel[T](self, action: Callable[[Channel], T]) -> T:
         try:
             self._connection.ensure_connection(max_retries=1, interval_start=0)
             # Celeriac's channel would buffer the requeue and accept a queue with other arguments.
@@ -328,7 +330,7 @@ class DelayQueues:
         connection.release()
 
 
-def _declare_queue_passively(channel: Any, queue: str) -> Any:
+def _declare_queue_passively(channel: Channel | VirtualChannel, queue: str) -> queue_declare_ok_t | None:
     with suppress(NotFound):
         return channel.queue_declare(queue, passive=True)
     return None

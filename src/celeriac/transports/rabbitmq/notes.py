@@ -5,10 +5,10 @@ an alarm. AMQP reveals the argument only in its refusal of a different one, so a
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from amqp import Channel
 from amqp.exceptions import NotFound
+lazy from kombu.connection import Connection
 
 from celeriac.internals.python import cached_property
 from celeriac.transports.driver import NoteStore
@@ -21,7 +21,7 @@ _PREFIX = "celeriac.started.note."
 class RabbitMQNotes(NoteStore):
     """Stores notes through a kombu connection."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     def read(self, names: Sequence[str]) -> dict[str, str]:
@@ -47,7 +47,7 @@ class RabbitMQNotes(NoteStore):
         return True
 
     @cached_property
-    def _channel(self) -> Any:
+    def _channel(self) -> Channel:
         # Celeriac's channel would handle the refusals itself.
         channel = Channel(self._connection.connection)
         channel.open()

@@ -2,12 +2,11 @@
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
 from celeriac.errors import BrokerError
 
 
-def seconds_option(options: Mapping[str, Any], name: str) -> float | None:
+def seconds_option(options: Mapping[str, object], name: str) -> float | None:
     """Return a transport option that is a number of seconds, or None if it is not set.
 
     Raises:

@@ -6,16 +6,16 @@ request's other arguments, so a request that can have no effect still reveals wh
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
 
 from amqp import Channel
 from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
+lazy from kombu.connection import Connection
 
 _INVALID_ARGUMENTS = {"x-message-ttl": -1}
 _UNUSED_KEY = "celeriac.permission-check"
 
 
-def find_forbidden_queues_and_exchanges(connection: Any, names: Iterable[str]) -> list[str]:
+def find_forbidden_queues_and_exchanges(connection: Connection, names: Iterable[str]) -> list[str]:
     """Return the names for which the user lacks the configure, write or read permission.
 
     Args:
@@ -29,7 +29,7 @@ def find_forbidden_queues_and_exchanges(connection: Any, names: Iterable[str]) -
         return [name for name in names if not _has_all_permissions_on(channel, name)]
 
 
-def _has_all_permissions_on(channel: Any, name: str) -> bool:
+def _has_all_permissions_on(channel: Channel, name: str) -> bool:
     requests: list[Callable[[], object]] = [
         lambda: channel.queue_declare(name, durable=True, auto_delete=False, arguments=_INVALID_ARGUMENTS),
         # Unbinding needs the write permission on the queue and the read permission on the exchange.

@@ -5,8 +5,9 @@ queue. A copy with the next higher priority stays ahead of its equals, and behin
 records the priority that its task sees.
 """
 
-from typing import Any
 from uuid import uuid4
+
+lazy from kombu.message import Message
 
 from celeriac.message import TaskMessage
 from celeriac.transports.rabbitmq.delays import copy_received_message
@@ -16,13 +17,13 @@ _DEFAULT_PRIORITY = 4
 _MARK = "/sent-with-priority:"
 
 
-def quorum_priority(message: Any) -> int:
+def quorum_priority(message: Message) -> int:
     """Return the priority by which a quorum queue orders a message."""
     priority = message.properties.get("priority")
     return priority if isinstance(priority, int) else _DEFAULT_PRIORITY
 
 
-def copy_ahead_of_equals(message: Any) -> TaskMessage:
+def copy_ahead_of_equals(message: Message) -> TaskMessage:
     """Return a copy of a received message that its queue will deliver before the others of its priority."""
     sent_with = message.properties.get("priority")
     properties = {
@@ -32,7 +33,7 @@ def copy_ahead_of_equals(message: Any) -> TaskMessage:
     return copy_received_message(message, message.delivery_info["queue"], properties=properties)
 
 
-def restore_priority(message: Any) -> None:
+def restore_priority(message: Message) -> None:
     """Give a message from `copy_ahead_of_equals` its own priority back."""
     _, is_copy, sent_with = str(message.properties.get("message_id")).partition(_MARK)
     if is_copy:

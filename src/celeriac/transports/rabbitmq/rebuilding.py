@@ -4,9 +4,12 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
+from amqp.basic_message import Message as AmqpMessage
 from amqp.exceptions import NotFound, PreconditionFailed
+from amqp.protocol import queue_declare_ok_t
+lazy from kombu.connection import Connection
+lazy from kombu.entity import Queue
 
 from celeriac.errors import BrokerError
 from celeriac.transports.confirmed import PartlyRejected, publish_and_await_confirms
@@ -31,7 +34,7 @@ _OMITTED_PROPERTIES = ("user_id", "expiration")
 Route = tuple[str, str]
 
 
-def _require_classic_queue(api: str, connection: Any, queue: str) -> None:
+def _require_classic_queue(api: str, connection: Connection, queue: str) -> None:
     kind = queue_type(api, connection.virtual_host or "/", queue)
     if kind != "classic":
         raise BrokerError(
@@ -41,26 +44,28 @@ def _require_classic_queue(api: str, connection: Any, queue: str) -> None:
         )
 
 
-def is_interrupted(connection: Any, entity: Any) -> bool:
+def is_interrupted(connection: Connection, entity: Queue) -> bool:
     """Return whether an earlier rebuild has left its temporary queue."""
     return _declare_queue_passively(connection, _TEMPORARY_PREFIX + entity.name) is not None
 
 
-def _declare_queue_passively(connection: Any, queue: str) -> Any:
+def _declare_queue_passively(connection: Connection, queue: str) -> queue_declare_ok_t | None:
     """Return the reply to a passive declaration, or None if the queue does not exist."""
     with suppress(NotFound), connection.channel() as channel:
         return channel.queue_declare(queue, passive=True)
     return None
 
 
-def is_outdated(connection: Any, entity: Any) -> bool:
+def is_outdated(connection: Connection, entity: Queue) -> bool:
     """Return whether the queue's arguments differ from those of its declaration."""
     with connection.channel() as channel:
         entity(channel).declare()
     return entity.name in connection.transport.mismatched_queue_errors
 
 
-def _wait_until_queue_idle(api: str, connection: Any, queue: str, on_wait: Callable[[int], object]) -> int:
+def _wait_until_queue_idle(
+    api: str, connection: Connection, queue: str, on_wait: Callable[[int], object]
+) -> int:
     """Wait until a queue has no consumers and no unacknowledged messages. Return its length."""
     since, consumer_count, reported = time.monotonic(), 0, 0
     while (state := _declare_queue_passively(connection, queue)) is not None:
@@ -81,8 +86,8 @@ def _wait_until_queue_idle(api: str, connection: Any, queue: str, on_wait: Calla
 
 def recreate(
     api: str,
-    connection: Any,
-    entity: Any,
+    connection: Connection,
+    entity: Queue,
     on_wait: Callable[[int], object],
     on_progress: Callable[[int], object],
 ) -> None:
@@ -123,7 +128,7 @@ def _queue_never_idle_error(queue: str) -> BrokerError:
     )
 
 
-def restore(connection: Any, entity: Any) -> int:
+def restore(connection: Connection, entity: Queue) -> int:
     """Move the messages back from the temporary queue, and return their number."""
     queue, temporary = entity.name, _TEMPORARY_PREFIX + entity.name
     _move_bindings_between_queues(
@@ -138,7 +143,7 @@ def restore(connection: Any, entity: Any) -> int:
             return moved
 
 
-def _read_queue_bindings(connection: Any, entity: Any) -> list[Route]:
+def _read_queue_bindings(connection: Connection, entity: Queue) -> list[Route]:
     """Return a queue's bindings as (exchange, routing key) pairs, apart from the default exchange's."""
     routes = [(entity.exchange.name, entity.routing_key)] if entity.exchange.name else []
     exchange, key = delay_exit_exchange_and_binding_key(entity.name)
@@ -148,7 +153,9 @@ def _read_queue_bindings(connection: Any, entity: Any) -> list[Route]:
     return routes
 
 
-def _move_bindings_between_queues(connection: Any, routes: list[Route], *, away_from: str, to: str) -> None:
+def _move_bindings_between_queues(
+    connection: Connection, routes: list[Route], *, away_from: str, to: str
+) -> None:
     # Bind before unbinding. A task can be duplicated in between, but not lost.
     with connection.channel() as channel:
         for exchange, key in routes:
@@ -156,12 +163,12 @@ def _move_bindings_between_queues(connection: Any, routes: list[Route], *, away_
             channel.queue_unbind(away_from, exchange, key)
 
 
-def _move_messages(connection: Any, source: str, target: str, limit: float = math.inf) -> int:
+def _move_messages(connection: Connection, source: str, target: str, limit: float = math.inf) -> int:
     """Move queued messages, acknowledging each one after the target has confirmed it."""
     moved = 0
     with connection.channel() as channel:
         while moved < limit:
-            found: list[Any] = []
+            found: list[AmqpMessage] = []
             while len(found) < _BATCH_SIZE and (message := channel.basic_get(source)) is not None:
                 found.append(message)
             if not found:
@@ -190,7 +197,7 @@ def _move_messages(connection: Any, source: str, target: str, limit: float = mat
     return moved
 
 
-def _copy_message_for_republishing(message: Any) -> Any:
+def _copy_message_for_republishing(message: AmqpMessage) -> AmqpMessage:
     """Return a copy of a message for publishing it again."""
     properties = {
         name: value for name, value in message.properties.items() if name not in _OMITTED_PROPERTIES
@@ -200,5 +207,5 @@ def _copy_message_for_republishing(message: Any) -> Any:
     return type(message)(message.body, **properties)
 
 
-def _default_exchange_publish_options(queue: str) -> dict[str, Any]:
+def _default_exchange_publish_options(queue: str) -> dict[str, object]:
     return {"exchange": "", "routing_key": queue, "mandatory": True, "immediate": False}

@@ -5,6 +5,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+lazy from kombu.connection import Connection
+
 from celeriac.system.backoff import Backoff
 from celeriac.system.forks import delay_forks
 
@@ -12,14 +14,14 @@ _FIRST_DELAY_S, _LONGEST_DELAY_S = 0.1, 2.0
 _REQUEST_TIMEOUT_S = 10.0
 
 
-def connection_with_timeouts(connect: Callable[..., Any]) -> Any:
+def connection_with_timeouts(connect: Callable[..., Any]) -> Connection:
     """Return a new kombu connection on which a request to a frozen server or a lost node times out."""
     timeouts = {"read_timeout": _REQUEST_TIMEOUT_S, "write_timeout": _REQUEST_TIMEOUT_S}
     return connect(transport_options=timeouts | connect().transport_options)
 
 
 @contextmanager
-def temporary_connection(connection: Any, *, retries: int = 1) -> Iterator[Any]:
+def temporary_connection(connection: Connection, *, retries: int = 1) -> Iterator[Connection]:
     """Open a new kombu connection for a block, and close it afterwards."""
     try:
         connection.ensure_connection(max_retries=retries, interval_start=0)

@@ -2,9 +2,12 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
+from amqp.basic_message import Message as AmqpMessage
+from amqp.channel import Channel as AmqpChannel
 from amqp.exceptions import NotFound, RecoverableConnectionError
+lazy from kombu.connection import Connection
+lazy from kombu.transport.pyamqp import Channel
 
 from celeriac.system.backoff import Backoff
 from celeriac.transports.driver import RUN_IDS_KEPT_S
@@ -19,7 +22,7 @@ _CONFIRM_TIMEOUT_S = 5.0
 class RabbitMQRunIds:
     """Stores run ids through a kombu connection. The empty markers of 0.2 are read as runs that died with a worker."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
     def read(self, queue: str, task_id: str) -> set[str]:
@@ -57,14 +60,14 @@ class RabbitMQRunIds:
             channel.queue_delete(_PREFIX + task_id)
 
     @contextmanager
-    def _open_channel(self) -> Iterator[Any]:
+    def _open_channel(self) -> Iterator[Channel]:
         """Yield a channel whose end returns the fetched markers. After an error, the caller drops the connection."""
         channel = self._connection.channel()
         yield channel
         channel.close()
 
 
-def _fetch_markers(channel: Any, task_id: str) -> list[Any]:
+def _fetch_markers(channel: AmqpChannel, task_id: str) -> list[AmqpMessage]:
     try:
         return list(iter(lambda: channel.basic_get(_PREFIX + task_id), None))
     except NotFound as error:
@@ -74,6 +77,6 @@ def _fetch_markers(channel: Any, task_id: str) -> list[Any]:
         return []
 
 
-def _run_id_of(marker: Any) -> str:
+def _run_id_of(marker: AmqpMessage) -> str:
     body = marker.body
     return body if isinstance(body, str) else bytes(body).decode(errors="replace")

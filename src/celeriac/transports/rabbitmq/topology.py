@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from amqp.channel import Channel
 from amqp.exceptions import (
     ChannelError,
     NotFound,
@@ -21,7 +22,7 @@ from celeriac.internals.amqp import NonBlockingPassiveDeclare
 from celeriac.system.backoff import doubled_delay_s
 from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.identity import get_or_assign_queue_token, queue_still_has_token
-lazy from celeriac.transports.rabbitmq.transport import Transport
+lazy from celeriac.transports.rabbitmq.transport import Connection, Transport
 
 #: A queue that takes longer to respond to a probe counts as unavailable.
 _PROBE_TIMEOUT_S = 5.0
@@ -50,7 +51,7 @@ class QueueOptions(NamedTuple):
     durable: bool
     exclusive: bool
     auto_delete: bool
-    arguments: dict[str, Any]
+    arguments: dict[str, object]
 
     @property
     def is_temporary(self) -> bool:
@@ -63,14 +64,14 @@ class QueueBinding(NamedTuple):
 
     exchange: str
     routing_key: str
-    arguments: dict[str, Any] | None
+    arguments: dict[str, object] | None
 
 
 @dataclass
 class ChannelDeclarations:
     """Everything that one channel has declared, by name."""
 
-    exchanges: dict[str, dict[str, Any]] = field(default_factory=dict)
+    exchanges: dict[str, dict[str, object]] = field(default_factory=dict)
     queues: dict[str, QueueOptions] = field(default_factory=dict)
     bindings: dict[str, list[QueueBinding]] = field(default_factory=dict)
 
@@ -110,13 +111,13 @@ class TopologyManager:
 
     # Declarations.
 
-    def declare_exchange(self, name: str, options: dict[str, Any]) -> None:
+    def declare_exchange(self, name: str, options: dict[str, object]) -> None:
         """Declare an exchange, or accept an existing one of another type."""
         # A stock app may have made it a topic exchange for its delayed tasks. It still routes by the queue's name.
         with self._temporary_channel() as channel, suppress(PreconditionFailed):
             channel.exchange_declare(name, **options)
 
-    def declare_queue(self, name: str, options: QueueOptions) -> Any:
+    def declare_queue(self, name: str, options: QueueOptions) -> queue_declare_ok_t:
         """Declare a queue, or accept an existing one with other arguments. Return RabbitMQ's reply.
 
         For a worker, a queue on a node that is down is not an error. It is declared once it becomes available.
@@ -196,7 +197,7 @@ class TopologyManager:
                 self._accepts_timeout[queue] = consumer_timeout.queue_accepts_timeout(channel, queue)
         return self._accepts_timeout[queue]
 
-    def _declare_queue(self, name: str, options: QueueOptions) -> Any:
+    def _declare_queue(self, name: str, options: QueueOptions) -> queue_declare_ok_t:
         with self._temporary_channel() as channel:
             if name in self.differing:
                 with suppress(NotFound):
@@ -219,8 +220,8 @@ class TopologyManager:
         return reply
 
     def _acceptable_queue_arguments(
-        self, name: str, options: QueueOptions, connection: Any
-    ) -> list[dict[str, Any]]:
+        self, name: str, options: QueueOptions, connection: Connection
+    ) -> list[dict[str, object]]:
         """Return the arguments for a new queue, followed by those of an older queue that is equally acceptable."""
         arguments = options.arguments
         if "x-queue-type" not in arguments and not options.is_temporary:
@@ -238,7 +239,7 @@ class TopologyManager:
         return [arguments]
 
     @contextmanager
-    def _temporary_channel(self) -> Iterator[Any]:
+    def _temporary_channel(self) -> Iterator[Channel]:
         with self._transport.block_loop_reads():
             connection = self._require_connection()
             channel = connection.channel()
@@ -248,7 +249,7 @@ class TopologyManager:
                 if connection.connected:
                     channel.close()
 
-    def _require_connection(self) -> Any:
+    def _require_connection(self) -> Connection:
         if not self._transport.is_connected():
             raise RecoverableConnectionError("the connection to RabbitMQ is down")
         return self._transport.link
@@ -301,7 +302,7 @@ class TopologyManager:
             return False
         return True
 
-    def _declare_exclusive_queue_or_rename(self, queue: str, options: QueueOptions) -> Any:
+    def _declare_exclusive_queue_or_rename(self, queue: str, options: QueueOptions) -> queue_declare_ok_t:
         """Declare an exclusive queue, under another name if a different connection owns it.
 
         RabbitMQ keeps the queue of a lost connection for as long as its node is down. Commands and events arrive
@@ -425,11 +426,11 @@ class TopologyManager:
         self._outages[queue] = _QueueOutage(str(error), delay_s, time.monotonic() + delay_s)
 
 
-def _server_version(connection: Any) -> tuple[int, ...]:
+def _server_version(connection: Connection) -> tuple[int, ...]:
     parts = str(connection.server_properties.get("version", "")).split(".")[:2]
     return tuple(int(part) for part in parts if part.isdigit())
 
 
-def _supports_default_queue_type(connection: Any) -> bool:
+def _supports_default_queue_type(connection: Connection) -> bool:
     """Return whether a virtual host can have a default queue type other than classic."""
     return _server_version(connection) >= (3, 11)

@@ -7,7 +7,7 @@ import ssl
 import struct
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, override
 
@@ -19,7 +19,9 @@ from amqp.exceptions import (
     RecoverableConnectionError,
 )
 from amqp.method_framing import frame_handler
+from kombu.connection import Connection as KombuConnection
 from kombu.exceptions import OperationalError
+lazy from kombu.asynchronous.timer import Entry
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
@@ -30,6 +32,7 @@ from celeriac.plan.brokers import RABBITMQ
 from celeriac.system import silence
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
+from celeriac.transports.driver import ReceivingWorker
 from celeriac.transports.lease_timing import UPKEEP_INTERVAL_S
 from celeriac.transports.pacing import Linger
 from celeriac.transports.rabbitmq import consumer_timeout
@@ -102,7 +105,12 @@ class Connection(internals.Connection):
         return reply
 
     def Transport(  # noqa: N802 - py-amqp's name
-        self, host: Any, connect_timeout: Any, ssl: Any = False, *args: Any, **kwargs: Any
+        self,
+        host: str,
+        connect_timeout: float | None,
+        ssl: bool | Mapping[str, object] = False,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         """Create the connection's socket."""
         if ssl:
@@ -111,7 +119,7 @@ class Connection(internals.Connection):
 
 
 def _frame_handler_ignoring_bad_properties(
-    connection: Any, callback: Callable[..., Any]
+    connection: internals.Connection, callback: Callable[..., object]
 ) -> Callable[[Any], bool]:
     """Return a frame handler that delivers a message without its properties if they cannot be decoded."""
     handle: Callable[[Any], bool] = frame_handler(connection, callback)
@@ -127,6 +135,10 @@ def _frame_handler_ignoring_bad_properties(
             return handle((frame_type, channel, bytes(payload[:12]) + b"\0\0"))
 
     return on_frame
+
+
+#: In the annotations of `Transport`, the name `Connection` would mean its attribute.
+type BrokerConnection = Connection
 
 
 class Transport(EventLoopTransport, ReconnectableTransport):
@@ -150,7 +162,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     connection_errors = (*ReconnectableTransport.connection_errors, BrokerUnavailable)
     recoverable_connection_errors = (*ReconnectableTransport.recoverable_connection_errors, BrokerUnavailable)
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: KombuConnection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         options = client.transport_options or {}
         self.before_acks = load_pre_ack_buffer(options)
@@ -161,7 +173,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self.channels: list[Channel] = []
         self.link: Any = None
         self.reconnects = self.is_worker = self.publishes_events = False
-        self.worker_consumer: Any = None
+        self.worker_consumer: ReceivingWorker | None = None
         self._waker: EventLoopWaker | None = None
         self._reconnector: Reconnector | None = None
         self._pid = os.getpid()
@@ -172,7 +184,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._is_restoring = False
         self._stop_ack_flushing: threading.Event | None = None
         self._delivering_thread = 0
-        self._ack_timer: Any = None
+        self._ack_timer: Entry | None = None
         #: The connection's count of received frames, and when it last changed.
         self._last_input = (-1, 0.0)
         self._probed_at = 0.0
@@ -186,7 +198,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
     # Opening and closing.
 
     @override
-    def establish_connection(self) -> Any:
+    def establish_connection(self) -> BrokerConnection:
         self._pid = os.getpid()
         self.channels.clear()
         self.topology.forget_connection_state()
@@ -218,7 +230,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         if self.link is not None:
             self.link.reply_timeout_s = _REPLY_TIMEOUT_S
 
-    def _raise_if_resource_alarm_active(self, client: Any) -> None:
+    def _raise_if_resource_alarm_active(self, client: KombuConnection) -> None:
         hostname = "127.0.0.1" if client.hostname in (None, "localhost") else client.hostname
         address = f"{hostname}:{client.port or self.default_connection_params['port']}"
         if "blocked_timeout" in (client.transport_options or {}) and ALARMS.get().is_server_blocking(address):
@@ -230,7 +242,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             )
 
     @override
-    def create_channel(self, connection: Any) -> Channel:
+    def create_channel(self, connection: BrokerConnection) -> Channel:
         channel: Channel = super().create_channel(connection)
         channel.owner = self
         self.channels.append(channel)
@@ -242,16 +254,16 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             self.channels.remove(channel)
 
     @override
-    def qos_semantics_matches_spec(self, connection: Any) -> bool:
+    def qos_semantics_matches_spec(self, connection: BrokerConnection) -> bool:
         """Make Celery use per-consumer prefetch, the only kind that RabbitMQ 4 and quorum queues support."""
         return True
 
     @override
-    def verify_connection(self, connection: Any) -> bool:
+    def verify_connection(self, connection: BrokerConnection) -> bool:
         # If kombu replaced the connection itself, the channels and their deliveries would be lost.
         return self.reconnects or bool(super().verify_connection(connection))
 
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: BrokerConnection) -> None:
         for channel in self.channels:
             channel.flush_acks_before_close()
         connection = self.link or connection
@@ -262,7 +274,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         self._stop_background_threads()
         super().close_connection(connection)
 
-    def drop_connection(self, connection: Any) -> None:
+    def drop_connection(self, connection: BrokerConnection) -> None:
         if self._pid != os.getpid():
             # A forked child shares the socket and the event loop's descriptors with its parent.
             self._stop_background_threads()
@@ -292,7 +304,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
             self.before_acks.end()
 
     @override
-    def heartbeat_check(self, connection: Any, rate: int = 2) -> None:
+    def heartbeat_check(self, connection: BrokerConnection, rate: int = 2) -> None:
         self.reconnects = True
         if self.is_connected():
             try:
@@ -306,7 +318,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 
     # The worker.
 
-    def prepare_worker(self, consumer: Any) -> None:
+    def prepare_worker(self, consumer: ReceivingWorker) -> None:
         self.is_worker, self.worker_consumer = True, consumer
         self._set_broker_reply_timeout()
 
@@ -511,7 +523,7 @@ class Transport(EventLoopTransport, ReconnectableTransport):
         finally:
             self._read_lock.release()
 
-    def _switch_to_connection(self, connection: Any) -> bool:
+    def _switch_to_connection(self, connection: BrokerConnection) -> bool:
         if connection is None:
             return False
         self._is_restoring = True
@@ -632,13 +644,13 @@ class Transport(EventLoopTransport, ReconnectableTransport):
 class TlsTransport(Transport):
     """The transport for `amqps://`."""
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: KombuConnection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         client.ssl = client.ssl or True
 
 
 @contextmanager
-def _with_hostname_verification(client: Any) -> Iterator[None]:
+def _with_hostname_verification(client: KombuConnection) -> Iterator[None]:
     """Make py-amqp check the name in the server's certificate, which it does only if it is given a name.
 
     The client's settings are restored afterwards, because the next failover address has another name.

@@ -5,7 +5,6 @@ import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
-from typing import Any
 from uuid import uuid4
 
 from kombu.utils.encoding import bytes_to_str
@@ -18,7 +17,9 @@ from celeriac.errors import BrokerError
 from celeriac.events import emit
 from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.system.forks import reset_after_fork
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.redis.errors import to_broker_error
+lazy from celeriac.transports.redis.channel import LeasingChannel
 
 #: The delay before a lost subscription is retried.
 _RESUBSCRIBE_S = 1.0
@@ -36,7 +37,7 @@ _EVENT_KEYS = (
 class BroadcastReceiver:
     """Receives the messages of a channel's fanout queues, and resubscribes after a lost connection."""
 
-    def __init__(self, channel: Any) -> None:
+    def __init__(self, channel: LeasingChannel) -> None:
         self._channel = channel
         self._subscriber: Subscriber | None = None
         self._undelivered: deque[Publication] = deque()
@@ -163,7 +164,7 @@ def _expand_patterns_to_channel_names(topics: Sequence[str]) -> set[str]:
     return names
 
 
-def _parse_broadcast(channel: Any, data: Any) -> Any:
+def _parse_broadcast(channel: LeasingChannel, data: bytes) -> KombuPayload | None:
     """Return a broadcast's payload, or None if it is not a valid kombu message."""
     try:
         payload = loads(bytes_to_str(data))

@@ -6,12 +6,14 @@ from contextlib import suppress
 from itertools import batched, groupby
 from typing import Any
 
+lazy from kombu.message import Message
+
 from celeriac.connections.redis_options import sentinel_connection_options
 from celeriac.errors import BrokerError, BrokerOutOfMemory, BrokerUnavailable
 from celeriac.events import emit
 from celeriac.internals import redis_transport as stock
 from celeriac.transports.channel import LeasingChannel as Leasing
-from celeriac.transports.payload import MalformedEnvelope, to_dead_letter
+from celeriac.transports.payload import KombuPayload, MalformedEnvelope, to_dead_letter
 from celeriac.transports.redis.broadcasts import BroadcastReceiver
 from celeriac.transports.redis.delivery import (
     FetchedMessage,
@@ -30,7 +32,7 @@ from celeriac.transports.sending import OutgoingMessage
 _REFRESH_S = 2.0
 
 
-class LeasingChannel(Leasing, PublishingChannel):
+class LeasingChannel(Leasing[FetchedMessage, UnackedMessageRef], PublishingChannel):
     """The behaviour shared by all Redis channels, which differ only in how they find the server.
 
     Attributes:
@@ -55,7 +57,12 @@ class LeasingChannel(Leasing, PublishingChannel):
     # Consuming.
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[..., Any], consumer_tag: str, **kwargs: Any
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Message], object],
+        consumer_tag: str,
+        **kwargs: Any,
     ) -> None:
         if not self.is_fanout(queue):
             super().basic_consume(queue, no_ack, callback, consumer_tag, **kwargs)
@@ -227,14 +234,15 @@ class LeasingChannel(Leasing, PublishingChannel):
 
     def _store_again(self, held: UnackedMessageRef, received: Any) -> None:
         """Queue a message that the server has lost. Repeating this has no effect."""
-        message = {
+        # kombu has decompressed the body.
+        headers = {name: value for name, value in received.headers.items() if name != "compression"}
+        message: KombuPayload = {
             "body": received.body,
             "content-type": received.content_type,
             "content-encoding": received.content_encoding,
+            "headers": headers,
             "properties": received.properties,
         }
-        # kombu has decompressed the body.
-        headers = {name: value for name, value in received.headers.items() if name != "compression"}
         tag = f"{round(self.connection.clock.wall() * 1000):x}.{held.consumer}.{held.number:x}.0"
         raw = encode_kombu_envelope(
             message, headers, held.queue, tag, OutgoingMessage(message, "", held.queue, None)
@@ -254,8 +262,8 @@ class LeasingChannel(Leasing, PublishingChannel):
         dead_letter_queue, now = self.connection.letters_queue, self.connection.clock.wall()
         held = fetched.held
         try:
-            payload: dict[str, Any] | None = to_kombu_payload(fetched)
-            body: Any = payload.pop("body") if payload else b""
+            payload: KombuPayload | None = to_kombu_payload(fetched)
+            body = payload.pop("body") if payload else b""
         except MalformedEnvelope:
             # Store the raw bytes as the body, so that the dead letter itself is readable.
             payload, body = None, fetched.raw
@@ -269,7 +277,7 @@ class LeasingChannel(Leasing, PublishingChannel):
             deliveries=fetched.deliveries or 0,
             now=now,
         )
-        message = {**letter_payload, "body": body}
+        message: KombuPayload = {**letter_payload, "body": body}
         tag = f"{round(now * 1000):x}.{letter[:8]}.0.0"
         raw = encode_kombu_envelope(
             message,
@@ -318,5 +326,5 @@ class ClusterChannel(ClusterPublishingChannel, LeasingChannel):
 class SentinelChannel(LeasingChannel, stock.SentinelChannel):
     """A channel to the master that the Sentinels report."""
 
-    def sentinel_options(self, options: dict[str, Any] | None) -> dict[str, Any]:
+    def sentinel_options(self, options: dict[str, object] | None) -> dict[str, object]:
         return sentinel_connection_options(options)

@@ -8,7 +8,7 @@ from typing import Any
 
 from redis import exceptions
 
-from celeriac.connections.redis_connection import configure_pool
+from celeriac.connections.redis_connection import DeadlineMixin, configure_pool
 from celeriac.connections.redis_errors import CONNECTION_ERRORS
 from celeriac.connections.redis_sharing import borrow, give_back, is_idle_connection_usable, is_shared
 from celeriac.connections.resp import Argument, encode_command
@@ -72,7 +72,7 @@ class Client:
     def __init__(self, pool: Any, at: str) -> None:
         self._pool = pool
         self.at = at
-        self._connection: Any = None
+        self._connection: DeadlineMixin | None = None
         self._used_at = 0.0
         self._process_lock = threading.RLock()
         self._turn = _Turn(self._process_lock, self._give_back_connection)
@@ -220,7 +220,7 @@ class Client:
             return False
         return not is_idle_connection_usable(connection)
 
-    def _initialize_connection(self, connection: Any) -> None:
+    def _initialize_connection(self, connection: DeadlineMixin) -> None:
         """Run setup commands on a new connection. Subclasses override this."""
 
     def _close_connection(self) -> None:

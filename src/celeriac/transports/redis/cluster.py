@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from redis import exceptions
+from redis.connection import ConnectionPool
 
 from celeriac.connections.redis_cluster import ClusterTopology
 from celeriac.connections.redis_errors import CONNECTION_ERRORS
@@ -32,7 +33,9 @@ class ClusterClient[MasterClient: Client](Client):
 
     may_share_connection = False
 
-    def __init__(self, cluster: ClusterTopology, at: str, make: Callable[[Any, str], MasterClient]) -> None:
+    def __init__(
+        self, cluster: ClusterTopology, at: str, make: Callable[[ConnectionPool, str], MasterClient]
+    ) -> None:
         super().__init__(None, at)
         self._cluster, self._make = cluster, make
         self._clients: dict[Address, MasterClient] = {}
@@ -90,11 +93,11 @@ class ClusterClient[MasterClient: Client](Client):
         for client in self.used_server_clients:
             client.disconnect()
 
-    def _split_requests_across_masters[Reply](
+    def _split_requests_across_masters[Request, Reply](
         self,
-        requests: list[Any],
-        key_of: Callable[[Any], Any],
-        call: Callable[[Client, list[Any]], list[Reply]],
+        requests: list[Request],
+        key_of: Callable[[Request], str | bytes | None],
+        call: Callable[[Client, list[Request]], list[Reply]],
     ) -> list[Reply]:
         """Send each master its share of the requests, and return the replies in the original order."""
         parts: dict[Address, list[int]] = {}

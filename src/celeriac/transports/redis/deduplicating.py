@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from celeriac.message.keys import IdempotencyKey
 from celeriac.message.wire import KEEP_KEYS_S, pop_idempotency_key, stored_key
 from celeriac.plan.brokers import STOCK_REDIS
+from celeriac.transports.payload import KombuPayload
 
 #: KEYS: idempotency key, queue. ARGV: lifetime in seconds, message. Returns 1 if stored, or 0 for a duplicate.
 _PUSH_ONCE = """
@@ -29,7 +30,7 @@ def make_deduplicating_redis_transport(transport: type[Any]) -> type[Any]:
     channel: Any = transport.Channel
 
     class DeduplicatingChannel(channel):
-        def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
+        def _put(self, queue: str, message: KombuPayload, **kwargs: Any) -> None:
             idempotency_key = pop_idempotency_key(message.get("headers", {}))
             if idempotency_key is None:
                 super()._put(queue, message, **kwargs)

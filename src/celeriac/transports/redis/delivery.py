@@ -19,6 +19,7 @@ from celeriac.transports import delivery
 from celeriac.transports.admin import REPLY_SUFFIX
 from celeriac.transports.pacing import BATCH_MAX
 from celeriac.transports.payload import (
+    KombuPayload,
     MalformedEnvelope,
     decode_envelope,
     eta_if_in_future,
@@ -111,7 +112,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _is_message_leased(self, item: FetchedMessage) -> bool:
         return item.held.number > 0
 
-    def payload_if_deliverable(self, item: FetchedMessage) -> dict[str, Any] | None:
+    def payload_if_deliverable(self, item: FetchedMessage) -> KombuPayload | None:
         payload = to_kombu_payload(item)
         wall, held = self._clock.wall(), item.held
         # Workers reply without declaring the queue, so a reply's send time is on the worker's clock.
@@ -424,7 +425,7 @@ class RedisDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         return requeued
 
 
-def to_kombu_payload(item: FetchedMessage) -> dict[str, Any]:
+def to_kombu_payload(item: FetchedMessage) -> KombuPayload:
     """Decode a stored message, including its body.
 
     Raises:

@@ -9,7 +9,7 @@ import msgspec
 from kombu.utils.json import dumps
 
 from celeriac.fast_paths.json import encodes_same_in_msgspec_and_kombu
-from celeriac.transports.payload import effective_ttl_s
+from celeriac.transports.payload import KombuPayload, effective_ttl_s
 from celeriac.transports.sending import OutgoingMessage
 
 #: The property that identifies an unconfirmed send.
@@ -23,7 +23,7 @@ _LONG_CHARS = 16 * 1024
 
 
 def encode_kombu_envelope(
-    message: Mapping[str, Any], headers: Mapping[str, Any], queue: str, tag: str, outgoing: OutgoingMessage
+    message: KombuPayload, headers: Mapping[str, object], queue: str, tag: str, outgoing: OutgoingMessage
 ) -> bytes:
     """Encode a message in kombu's format."""
     properties = {key: value for key, value in message["properties"].items() if key not in BROKER_PROPERTIES}
@@ -36,7 +36,7 @@ def encode_kombu_envelope(
     }
     properties["delivery_tag"] = tag
     body, properties["body_encoding"] = _encode_body(message)
-    envelope: dict[str, Any] = {
+    envelope: dict[str, object] = {
         # msgspec encodes bytes as base64.
         "body": body,
         "content-encoding": message["content-encoding"],
@@ -55,7 +55,7 @@ def encode_kombu_envelope(
     return dumps(envelope).encode()
 
 
-def _encode_body(message: Mapping[str, Any]) -> tuple[bytes | str, str]:
+def _encode_body(message: KombuPayload) -> tuple[bytes | str, str]:
     """Return the body and its `body_encoding`: "utf-8" for long text, and otherwise "base64"."""
     body = message["body"]
     if len(body or "") >= _LONG_CHARS and message["content-encoding"] == "utf-8":
@@ -84,7 +84,7 @@ def sent_time_from_tag(tag: object) -> float | None:
         return None
 
 
-def was_timed_by_server(payload: Mapping[str, Any]) -> bool:
+def was_timed_by_server(payload: KombuPayload) -> bool:
     """Return whether a ready message has waited for its ETA in the delayed set, if it had to.
 
     Stock producers put a message in the ready list at once.
@@ -98,7 +98,7 @@ def delay_ms(delay_s: float) -> int:
 
 
 def message_expiry_time(
-    headers: Mapping[str, Any], properties: Mapping[str, Any], message_ttl_s: float | None = None
+    headers: Mapping[str, object], properties: Mapping[str, object], message_ttl_s: float | None = None
 ) -> float | None:
     """Return when a message expires on the server's clock, or None if it has no TTL or its send time is unknown."""
     if "expiration" not in properties and message_ttl_s is None:

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from redis import exceptions
+from redis.connection import ConnectionPool
 
 from celeriac.connections.redis_errors import RedisErrorKind, classify_error
 from celeriac.events import emit
@@ -30,6 +31,7 @@ from celeriac.internals.redis_connection import (
 from celeriac.system.backoff import IDLE_POLL_MAX_S
 from celeriac.system.forks import reset_after_fork
 from celeriac.transports.redis.client import Client, KeyTrackingCommands
+lazy from celeriac.connections.redis_connection import DeadlineMixin
 
 #: The channel of tracking notifications in RESP2.
 _INVALIDATIONS = "__redis__:invalidate"
@@ -45,11 +47,11 @@ class KeyChangeListener:
         retry_at: The monotonic time at which a temporary refusal is worth another attempt.
     """
 
-    def __init__(self, pool: Any) -> None:
+    def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool
         self._lock = threading.Lock()
-        self._connection: Any = None
-        self._retired_connections: list[Any] = []
+        self._connection: DeadlineMixin | None = None
+        self._retired_connections: list[DeadlineMixin] = []
         self.is_tracking_supported = True
         self.retry_at = math.inf
         reset_after_fork(self, KeyChangeListener._close_inherited_connections)
@@ -60,7 +62,7 @@ class KeyChangeListener:
         self.retire_connection()
         self.close_retired_connections()
 
-    def enable_tracking(self, connection: Any) -> None:
+    def enable_tracking(self, connection: DeadlineMixin) -> None:
         """Enable tracking on a new connection.
 
         Raises:
@@ -146,7 +148,7 @@ class KeyTrackingClient(Client):
 
     may_share_connection = False
 
-    def __init__(self, pool: Any, at: str) -> None:
+    def __init__(self, pool: ConnectionPool, at: str) -> None:
         super().__init__(pool, at)
         self.notifier = KeyChangeListener(pool)
 
@@ -154,7 +156,7 @@ class KeyTrackingClient(Client):
     def supports_client_tracking(self) -> bool:
         return self.notifier.is_tracking_supported
 
-    def _initialize_connection(self, connection: Any) -> None:
+    def _initialize_connection(self, connection: DeadlineMixin) -> None:
         self.notifier.enable_tracking(connection)
 
     def _send_and_read_reply(self, packed: bytes, tracking: KeyTrackingCommands | None = None) -> Any:

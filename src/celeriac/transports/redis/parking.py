@@ -2,7 +2,6 @@
 
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import msgspec
 from kombu.utils.json import dumps
@@ -14,6 +13,7 @@ from celeriac.coordination.redis.permit_scripts import GATED_PUSH
 from celeriac.fast_paths.json import encodes_same_in_msgspec_and_kombu
 from celeriac.message import TaskMessage
 from celeriac.message.codec import body_to_bytes
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.redis.envelope import BROKER_PROPERTIES
 from celeriac.transports.redis.scripts import SEND
 
@@ -22,7 +22,7 @@ GATED_SEND = LuaScript(f"{_BEFORE}do\n{GATED_PUSH}end{_AFTER}")
 
 
 def encode_parkable_envelope(
-    message: Mapping[str, Any], headers: Mapping[str, Any], queue: str, tag: str, gate: Gate
+    message: KombuPayload, headers: Mapping[str, object], queue: str, tag: str, gate: Gate
 ) -> bytes:
     """Encode a message in kombu's format. The permit scripts rely on its tag being first and its ticket last."""
     task = TaskMessage(headers=dict(headers))

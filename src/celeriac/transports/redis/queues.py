@@ -1,13 +1,13 @@
 """The publishing side of a Redis channel: declaring queues and storing messages in kombu's layout."""
 
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, override
 
 from redis import Connection as PlainConnection
-from redis import ConnectionPool, SSLConnection
+from redis import ConnectionPool, Redis, SSLConnection
 from redis.exceptions import RedisError
 
 from celeriac.connections.redis_cluster import ClusterTopology
@@ -16,6 +16,7 @@ from celeriac.errors import BrokerOutOfMemory, BrokerUnavailable
 from celeriac.internals import redis_transport as stock
 from celeriac.internals.redis_connection import Address, MasterConnection, MasterTlsConnection
 from celeriac.message.keys import IdempotencyKey
+from celeriac.transports.payload import KombuPayload
 from celeriac.transports.purging import ObservedPurgeMixin
 from celeriac.transports.redis.client import Client
 from celeriac.transports.redis.cluster import ClusterClient
@@ -78,14 +79,14 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         # block for half a minute, and would repeat commands that are not idempotent.
         return {"protocol": 2, "retry": no_retry_policy(), "retry_on_timeout": False}
 
-    def configure_pool(self, pool: Any) -> Any:
+    def configure_pool(self, pool: ConnectionPool) -> ConnectionPool:
         return configure_pool(pool)
 
     def _create_key_names(self) -> KeyNames:
         return KeyNames(self.global_keyprefix, self.sep)
 
     @property
-    def dedicated_client(self) -> Any:
+    def dedicated_client(self) -> Client:
         """The channel's own client, which runs commands and scripts."""
         return self._server
 
@@ -95,7 +96,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
 
     @contextmanager
     @override
-    def conn_or_acquire(self, client: Any = None) -> Iterator[Any]:
+    def conn_or_acquire(self, client: Redis | None = None) -> Iterator[Redis]:
         """Yield kombu's client for bindings and broadcasts, and convert its exceptions into coded errors."""
         try:
             with super().conn_or_acquire(client) as acquired:
@@ -155,7 +156,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
 
     @override
     def _delete(
-        self, queue: str, exchange: str, routing_key: str, pattern: str, *args: Any, **kwargs: Any
+        self, queue: str, exchange: str, routing_key: str, pattern: str, *args: object, **kwargs: object
     ) -> None:
         # kombu uses a transaction, which a server that is out of memory rejects.
         self.auto_delete_queues.discard(queue)
@@ -173,7 +174,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         return str(self.sep.join((routing_key or "", pattern or "", queue or "")))
 
     @override
-    def _has_queue(self, queue: str, **kwargs: Any) -> bool:
+    def _has_queue(self, queue: str, **kwargs: object) -> bool:
         keys = self.keys
         return any(
             self._server.run_pipeline(
@@ -258,9 +259,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
         self._server.run_pipeline([("EXPIRE", self.keys.dedup_key(*key), after_s) for key in keys])
 
     @override
-    def basic_publish(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str, **kwargs: Any
-    ) -> None:
+    def basic_publish(self, message: KombuPayload, exchange: str, routing_key: str, **kwargs: Any) -> None:
         if self.connection is None:
             # kombu's retry of a declaration closes the channel that its publish call still holds.
             raise BrokerUnavailable("BROKER-036", "the channel is closed.", fix="open a new channel")
@@ -270,7 +269,7 @@ class PublishingChannel(ObservedPurgeMixin, MessageEditingMixin, stock.Channel):
             self._sender.send((self.build_outgoing_message(message, exchange, routing_key),))
 
     def build_outgoing_message(
-        self, message: Mapping[str, Any], exchange: str, routing_key: str
+        self, message: KombuPayload, exchange: str, routing_key: str
     ) -> OutgoingMessage:
         return OutgoingMessage(message, exchange or "", routing_key or "", None)
 
@@ -358,7 +357,7 @@ class ClusterPublishingChannel(PublishingChannel):
             "moved": cluster.invalidate,
         }
 
-    def parse_database_number(self, virtual_host: Any) -> int:
+    def parse_database_number(self, virtual_host: int | str | None) -> int:
         return 0
 
     def _create_key_names(self) -> KeyNames:

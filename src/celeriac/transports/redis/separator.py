@@ -7,7 +7,6 @@ cannot read these bindings, and the bindings that it adds make the application's
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Any
 
 from kombu.transport.redis import Channel
 
@@ -16,6 +15,7 @@ from celeriac.redaction import shell_quote
 from celeriac.transports.admin import MAILBOX_SUFFIX
 from celeriac.transports.redis.client import Client
 from celeriac.transports.settings import BrokerSettings
+lazy from celeriac.transports.redis.queues import PublishingChannel
 
 _TIMEOUT_S = 3.0
 _MAX_LENGTH = 4
@@ -30,7 +30,7 @@ def detect_binding_separator(settings: BrokerSettings) -> str | None:
     connection = settings.create_connection(_TIMEOUT_S)
     try:
         connection.ensure_connection(max_retries=0)
-        channel: Any = connection.default_channel
+        channel: PublishingChannel = connection.default_channel
         client = channel.create_dedicated_client(Client)
         try:
             bindings = _iter_bindings(client, (channel.global_keyprefix or "") + channel.keyprefix_queue % "")

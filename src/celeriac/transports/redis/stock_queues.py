@@ -9,7 +9,10 @@ import math
 import time
 from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
-from typing import Any
+
+lazy from celery import Celery
+lazy from kombu.connection import Connection
+lazy from kombu.entity import Queue
 
 from celeriac.connections.scripts import ALSO_WHEN_FULL, LuaScript
 from celeriac.events import emit
@@ -20,6 +23,7 @@ from celeriac.transports.redis.admin import RedisAdmin
 from celeriac.transports.redis.reading import read_many
 from celeriac.transports.redis.scripts import RELEASE_DUE, RESTORE_STOCK
 from celeriac.transports.settings import BrokerSettings
+lazy from celeriac.transports.redis.queues import PublishingChannel
 
 #: How often one of the processes looks for due tasks, while there are stock workers.
 _EVERY_S = 2.0
@@ -41,10 +45,10 @@ _TAKE_TURN = LuaScript(
 class StockQueueUpkeep(Receiver):
     """Releases the due tasks of queues without a Celeriac worker, and requeues those of dead stock workers."""
 
-    def __init__(self, app: Any, load_settings: Callable[[], BrokerSettings]) -> None:
+    def __init__(self, app: Celery, load_settings: Callable[[], BrokerSettings]) -> None:
         self._app = app
         self._load_settings = load_settings
-        self._connection: Any = None
+        self._connection: Connection | None = None
         self._asked_at = -math.inf
         self._looked_at = -math.inf
         self._loop = BackgroundLoop(
@@ -56,7 +60,7 @@ class StockQueueUpkeep(Receiver):
             on_stop=self._disconnect,
         )
 
-    def start(self, queues: Callable[[], Iterable[Any]]) -> None:
+    def start(self, queues: Callable[[], Iterable[Queue]]) -> None:
         self._loop.start()
 
     def stop(self) -> None:
@@ -67,7 +71,7 @@ class StockQueueUpkeep(Receiver):
             if self._connection is None:
                 self._connection = self._load_settings().create_connection(_TIMEOUT_S)
                 self._connection.ensure_connection(max_retries=0)
-            channel = self._connection.default_channel
+            channel: PublishingChannel = self._connection.default_channel
             has_stock_workers = channel.has_stock_bindings(self._app.control.mailbox.exchange.name)
             if not has_stock_workers and time.monotonic() - self._looked_at < _AT_LEAST_EVERY_S:
                 return _IDLE_EVERY_S
@@ -89,7 +93,7 @@ class StockQueueUpkeep(Receiver):
             with suppress(Exception):  # It may already be broken.
                 connection.release()
 
-    def _release_due_tasks(self, channel: Any) -> None:
+    def _release_due_tasks(self, channel: PublishingChannel) -> None:
         server = channel.dedicated_client
         keys = channel.keys
         declared = {name.decode() for name in server.run_command("SMEMBERS", keys.queues)}
@@ -100,7 +104,7 @@ class StockQueueUpkeep(Receiver):
             while count and server.run_script(RELEASE_DUE, names, ()):
                 pass
 
-    def _restore_tasks_of_dead_workers(self, channel: Any) -> None:
+    def _restore_tasks_of_dead_workers(self, channel: PublishingChannel) -> None:
         """Requeue the messages whose visibility timeout has passed, as a stock worker would."""
         if time.monotonic() - self._asked_at < _ASK_EVERY_S:
             return
@@ -136,7 +140,7 @@ class StockQueueUpkeep(Receiver):
         return bool(names and self._app.control.ping(names, timeout=_REPLY_TIMEOUT_S, limit=1))
 
 
-def _route_again(channel: Any, entry: bytes) -> tuple[list[str], str]:
+def _route_again(channel: PublishingChannel, entry: bytes) -> tuple[list[str], str]:
     """Return the lists to which kombu would return a held message, if they are known, and the message."""
     try:
         payload, exchange, routing_key = json.loads(entry)

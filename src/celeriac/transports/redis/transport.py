@@ -9,15 +9,18 @@ from urllib.parse import urlsplit
 import celeriac.transports.redis.errors  # noqa: F401 - reports a missing redis package before kombu fails without it
 
 # isort: split
+from kombu.connection import Connection
 from kombu.exceptions import VersionMismatch
 from kombu.transport import redis as stock
+from kombu.transport.base import Transport as BaseTransport
+lazy from redis.connection import ConnectionPool
 
 from celeriac.connections.redis_cluster import ClusterTopology
 from celeriac.errors import BrokerError, BrokerUnavailable
 from celeriac.internals.redis_connection import Address
 from celeriac.plan.brokers import REDIS, REDIS_CLUSTER
 from celeriac.transports.lease_timing import DEFAULT_LEASE_S
-from celeriac.transports.redis.channel import Channel, ClusterChannel, SentinelChannel
+from celeriac.transports.redis.channel import Channel, ClusterChannel, LeasingChannel, SentinelChannel
 from celeriac.transports.redis.lease import Lease
 from celeriac.transports.redis.notifier import KeyTrackingClient
 from celeriac.transports.transport import LeasingTransport, Sources
@@ -34,14 +37,14 @@ class Transport(LeasingTransport, stock.Transport):
     Channel = Channel
     connection_errors = (*stock.Transport.connection_errors, BrokerUnavailable)
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         self.at = f"{client.hostname or 'localhost'}:{client.port or self.default_port}/{client.virtual_host}"
         self.lease_s = float(self._options.get("lease", DEFAULT_LEASE_S))
         self.wait_replicas = _validate_wait_replicas_option(self._options.get("wait_replicas", 0))
 
     @override
-    def create_channel(self, connection: Any) -> Any:
+    def create_channel(self, connection: BaseTransport) -> LeasingChannel:
         try:
             return super().create_channel(connection)
         except VersionMismatch as error:
@@ -53,7 +56,7 @@ class Transport(LeasingTransport, stock.Transport):
                 is_permanent=True,
             ) from error
 
-    def _new_lease(self, channel: Any) -> Lease:
+    def _new_lease(self, channel: LeasingChannel) -> Lease:
         return Lease(
             channel.create_dedicated_client,
             channel.keys,
@@ -120,7 +123,7 @@ class SentinelTransport(Transport):
     default_port = 26379
     Channel = SentinelChannel
 
-    def create_channel(self, connection: Any) -> Any:
+    def create_channel(self, connection: BaseTransport) -> LeasingChannel:
         if not self._options.get("master_name"):
             raise BrokerError(
                 "BROKER-648",
@@ -140,17 +143,17 @@ class ClusterTransport(Transport):
     capabilities = REDIS_CLUSTER
     Channel = ClusterChannel
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         if client.virtual_host not in (None, "", "/"):
             # A cluster has one database, so the path is a key prefix instead.
             self._options.setdefault("global_keyprefix", f"{client.virtual_host}:")
         self._cluster: ClusterTopology | None = None
 
-    def get_or_create_cluster_topology(self, connect: Callable[[Address], Any]) -> ClusterTopology:
+    def get_or_create_cluster_topology(self, connect: Callable[[Address], ConnectionPool]) -> ClusterTopology:
         """Return the topology that all channels share. `connect` creates the pool for one server."""
         if self._cluster is None:
-            client: Any = self.client
+            client: Connection = self.client
             port = self.default_port
             address = f"//{client.hostname or 'localhost'}:{client.port or port}"
             hosts = map(urlsplit, (address, *(client.alt or ())))
@@ -165,6 +168,6 @@ class ClusterTransport(Transport):
 class TlsClusterTransport(ClusterTransport):
     """The transport for `rediss+cluster://`."""
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         client.ssl = client.ssl or {"ssl_cert_reqs": CERT_REQUIRED}

@@ -5,6 +5,8 @@ from base64 import b64encode
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+lazy from kombu.message import Message
+
 from celeriac.message import TaskMessage
 from celeriac.message.codec import rewrite_envelope
 from celeriac.message.wire import MessageFilter, add_revoked_header, is_revoked
@@ -48,7 +50,7 @@ class MessageEditingMixin:
 
     def hide_and_revoke_matching(
         self, queues: Sequence[str], choice: MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
+    ) -> Iterator[list[Message]]:
         """Find matching queued messages, mark them as revoked, hide them until `until`, and yield them in batches.
 
         A worker revokes the tasks that have not been deleted with `delete_hidden_messages` by then. If `until` is None,
@@ -76,16 +78,16 @@ class MessageEditingMixin:
                     marked = entry[:1] + add_revoked_header(entry[1:])
                     self._server.run_script(REVOKE_HELD, [held], (numbers[entry], entry, marked))
 
-    def delete_hidden_messages(self, messages: Sequence[Any]) -> None:
+    def delete_hidden_messages(self, messages: Sequence[Message]) -> None:
         """Delete messages that `hide_and_revoke_matching` returned, after writing their buffered results."""
         self.connection.before_acks.flush()
         self._server.run_pipeline([("ZREM", *message.celeriac_kept) for message in messages])
 
-    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Any:
+    def find_delayed_task_message(self, queues: Sequence[str], task_id: str) -> Message | None:
         """Return the delayed message of a task, or None if these queues have none."""
         return next(self.delayed_messages(queues, MessageFilter(ids=frozenset([task_id]))), None)
 
-    def delayed_messages(self, queues: Sequence[str], choice: MessageFilter) -> Iterator[Any]:
+    def delayed_messages(self, queues: Sequence[str], choice: MessageFilter) -> Iterator[Message]:
         """Yield the matching delayed messages, in the form that `replace_delayed_message` takes."""
         for queue in queues:
             for page in self._scan_matching_delayed_messages(self._create_pager(choice), queue, choice):
@@ -93,7 +95,7 @@ class MessageEditingMixin:
                     message.celeriac_kept = (self.keys.delayed_set_key(queue), member)
                     yield message
 
-    def replace_delayed_message(self, message: Any, new: TaskMessage) -> bool:
+    def replace_delayed_message(self, message: Message, new: TaskMessage) -> bool:
         """Replace a message that `find_delayed_task_message` returned. Return False if it is no longer delayed."""
         delayed, member = message.celeriac_kept
         raw = rewrite_envelope(member[1:], new)
@@ -114,7 +116,7 @@ class MessageEditingMixin:
 
     def _revoke_ready_pages(
         self, pager: MessagePager, queue: str, priority: int, choice: MessageFilter, until: float | None
-    ) -> Iterator[list[Any]]:
+    ) -> Iterator[list[Message]]:
         key, start = self.keys.ready_list_key(queue, priority), 0
         while True:
             page = pager.read("LRANGE", key, start)
@@ -164,7 +166,7 @@ class MessageEditingMixin:
         until: float | None,
         key: str | None = None,
         part: tuple[int, int] = (0, 0),
-    ) -> list[Any]:
+    ) -> list[Message]:
         if until is None or not found:
             return [message for _, message in found]
         delayed = self.keys.delayed_set_key(queue)

@@ -1,7 +1,8 @@
 """The `NoteStore` of the SQLite broker. A note is a row of the table `meta`."""
 
 from collections.abc import Sequence
-from typing import Any
+
+lazy from kombu.connection import Connection
 
 from celeriac.transports.driver import NoteStore
 
@@ -11,7 +12,7 @@ _PREFIX = "note:"
 class SQLiteNotes(NoteStore):
     """Stores notes through a kombu connection. Reading does not create the file."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._store = connection.transport.store
 
     def read(self, names: Sequence[str]) -> dict[str, str]:

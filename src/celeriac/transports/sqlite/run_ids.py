@@ -1,6 +1,8 @@
 """The `RunIdStore` of the SQLite broker. A run id is a receipt, whose key starts with the task id."""
 
-from typing import Any
+lazy from kombu.connection import Connection
+
+lazy from celeriac.transports.sqlite.channel import Channel
 
 _OF_TASK = "FROM receipts WHERE key BETWEEN ? AND ? AND length(key) = ?"
 _LOWEST, _HIGHEST = "0" * 16, "f" * 16
@@ -9,11 +11,16 @@ _LOWEST, _HIGHEST = "0" * 16, "f" * 16
 class SQLiteRunIds:
     """Stores run ids through a kombu connection. They expire with the other receipts."""
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
+    @property
+    def _channel(self) -> Channel:
+        channel: Channel = self._connection.default_channel
+        return channel
+
     def read(self, queue: str, task_id: str) -> set[str]:
-        with self._connection.default_channel.store.read_connection() as db:
+        with self._channel.store.read_connection() as db:
             return {key[-16:] for (key,) in db.execute(f"SELECT key {_OF_TASK}", _key_range(task_id))}
 
     def add(self, queue: str, task_id: str, run_id: str) -> None:
@@ -28,7 +35,7 @@ class SQLiteRunIds:
 
     def _write(self, statement: str, *values: str | float) -> int:
         # A task that takes the whole machine down must find its run id afterwards.
-        with self._connection.default_channel.store.write_transaction(synced=True) as db:
+        with self._channel.store.write_transaction(synced=True) as db:
             return int(db.execute(statement, values).rowcount)
 
 

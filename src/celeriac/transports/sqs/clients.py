@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from boto3.session import Session  # type: ignore[import-untyped]
 from botocore.config import Config
 from botocore.exceptions import NoCredentialsError
+lazy from botocore.client import BaseClient
 
 from celeriac.events import emit
 from celeriac.transports.sqs.errors import FAILURES
@@ -104,9 +105,9 @@ class ClientCache:
         self._role = AssumedRole(options, region) if options.get("sts_role_arn") else None
         self._lock = threading.Lock()
         self._sessions: dict[AccessKey, Session] = {}
-        self._clients: dict[tuple[AccessKey, str, bool], Any] = {}
+        self._clients: dict[tuple[AccessKey, str, bool], BaseClient] = {}
 
-    def get(self, url: str | None = None, *, is_quick: bool = False) -> Any:
+    def get(self, url: str | None = None, *, is_quick: bool = False) -> BaseClient:
         """Return the client for a queue URL. Use it for one call only, because its credentials may expire."""
         key, region = self._key, self._region
         if (queue := self._predefined.get(url)) is not None:
@@ -115,11 +116,11 @@ class ClientCache:
         client = self._clients.get((key, region, is_quick))
         return client if client is not None else self._create(key, region, is_quick)
 
-    def quick(self, url: str | None = None) -> Any:
+    def quick(self, url: str | None = None) -> BaseClient:
         """Return a client with a short timeout, for calls that neither wait nor carry a message."""
         return self.get(url, is_quick=True)
 
-    def _create(self, key: AccessKey, region: str, is_quick: bool) -> Any:
+    def _create(self, key: AccessKey, region: str, is_quick: bool) -> BaseClient:
         with self._lock:
             if key not in self._sessions:
                 session = Session(*key)

@@ -10,7 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
 from itertools import batched, groupby
-from typing import Any
+
+lazy from botocore.client import BaseClient
 
 from celeriac.events import emit
 from celeriac.system.loops import BackgroundLoop
@@ -34,7 +35,7 @@ class VisibilityTimeoutRenewer:
     """
 
     def __init__(
-        self, client: Callable[[str], Any], limit: Callable[[], int], lease_s: int = LEASE_S
+        self, client: Callable[[str], BaseClient], limit: Callable[[], int], lease_s: int = LEASE_S
     ) -> None:
         self.lease_s = lease_s
         self._client = client

@@ -11,12 +11,12 @@ kombu polls with a chain of callbacks in the worker's event loop, and one failed
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
 
 from celeriac.events import emit
 from celeriac.system.backoff import Backoff
 from celeriac.transports.sqs.errors import is_transient_error
 from celeriac.transports.sqs.leases import BATCH_MAX, VisibilityTimeoutRenewer
+from celeriac.transports.sqs.redrive import SqsMessage
 
 #: The duration of a long poll, which returns as soon as a message arrives. A stopping worker waits at most this
 #: long.
@@ -25,8 +25,6 @@ _CAPACITY_WAIT_S = 1.0
 #: A poll that takes this much longer than its duration counts as an outage.
 _OVERDUE_S = 10.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.5, 10.0
-
-Message = dict[str, Any]
 
 
 class QueuePollingThread:
@@ -49,9 +47,9 @@ class QueuePollingThread:
         queue: str,
         *,
         url: Callable[[], str],
-        receive: Callable[[str, int, int], list[Message]],
-        take: Callable[[str, Message], None],
-        give_back: Callable[[str, Message], None],
+        receive: Callable[[str, int, int], list[SqsMessage]],
+        take: Callable[[str, SqsMessage], None],
+        give_back: Callable[[str, SqsMessage], None],
         may_exceed_limit: Callable[[str], bool],
         leases: VisibilityTimeoutRenewer | None,
         wait_s: int = LONG_POLL_S,
@@ -158,7 +156,7 @@ class QueuePollingThread:
             raise
         self._accept_messages(leases, url, messages, claimed)
 
-    def _poll(self, count: int, wait_s: int) -> tuple[str, list[Message]]:
+    def _poll(self, count: int, wait_s: int) -> tuple[str, list[SqsMessage]]:
         self._overdue_at = time.monotonic() + wait_s + _OVERDUE_S
         try:
             url = self._url()
@@ -173,7 +171,7 @@ class QueuePollingThread:
         return url, messages
 
     def _accept_messages(
-        self, leases: VisibilityTimeoutRenewer, url: str, messages: list[Message], claimed: int
+        self, leases: VisibilityTimeoutRenewer, url: str, messages: list[SqsMessage], claimed: int
     ) -> None:
         """Pass up to `claimed` messages to the channel, give back the rest, and release the reservation."""
         try:

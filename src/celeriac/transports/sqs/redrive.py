@@ -6,9 +6,8 @@ its capacity, are not due yet, or arrive while it stops. Those are replaced by a
 
 import json
 import time
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple, NotRequired, TypedDict
 
 from celeriac.message import wire
 from celeriac.transports.sqs.clients import ClientCache
@@ -52,17 +51,27 @@ class QueueAttributeCache:
         return self._known[url][1].max_receives if url in self._known else None
 
 
+class SqsMessage(TypedDict):
+    """A message in the reply to ReceiveMessage."""
+
+    MessageId: str
+    ReceiptHandle: str
+    Body: str
+    Attributes: NotRequired[dict[str, str]]
+    MessageAttributes: NotRequired[dict[str, object]]
+
+
 def is_fifo(queue: str) -> bool:
     """Return whether a queue name or URL belongs to a FIFO queue."""
     return queue.endswith(".fifo")
 
 
-def receive_count(message: Mapping[str, Any]) -> int:
+def receive_count(message: SqsMessage) -> int:
     """Return how often an SQS message has been received, including this time."""
     return int(message.get("Attributes", {}).get("ApproximateReceiveCount", 1))
 
 
-def needs_copy(url: str, message: Mapping[str, Any], max_receives: int | None, *, was_seen: bool) -> bool:
+def needs_copy(url: str, message: SqsMessage, max_receives: int | None, *, was_seen: bool) -> bool:
     """Return whether a message must be given back as a copy, instead of being made visible again.
 
     A copy loses its place in a FIFO group and the evidence of earlier attempts. If either matters, the message is
@@ -74,9 +83,9 @@ def needs_copy(url: str, message: Mapping[str, Any], max_receives: int | None, *
     return receives >= max_receives or (receives == 1 and not was_seen and not is_fifo(url))
 
 
-def copy_request(url: str, message: Mapping[str, Any], delay_s: int) -> dict[str, Any]:
+def copy_request(url: str, message: SqsMessage, delay_s: int) -> dict[str, object]:
     """Return the arguments of the SendMessage call that copies a received message."""
-    request: dict[str, Any] = {"QueueUrl": url, "MessageBody": message["Body"]}
+    request: dict[str, object] = {"QueueUrl": url, "MessageBody": message["Body"]}
     if attributes := message.get("MessageAttributes"):
         request["MessageAttributes"] = attributes
     request |= wire.message_group_option(message.get("Attributes"))

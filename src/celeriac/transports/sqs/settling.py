@@ -1,16 +1,15 @@
 """What happens to a received message in the end: it is deleted, given back or left to a policy."""
 
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any
 
 from celeriac.events import emit
 from celeriac.transports.sqs import envelope
 from celeriac.transports.sqs.clients import ClientCache
 from celeriac.transports.sqs.errors import FAILURES
 from celeriac.transports.sqs.leases import VisibilityTimeoutRenewer, queue_name_from_url
-from celeriac.transports.sqs.redrive import QueueAttributeCache, copy_request, needs_copy
+from celeriac.transports.sqs.redrive import QueueAttributeCache, SqsMessage, copy_request, needs_copy
 
 _THREADS = 8
 
@@ -56,9 +55,7 @@ class MessageSettler:
     ) -> None:
         self._clients, self._attributes, self._leases = clients, attributes, leases
 
-    def give_back(
-        self, url: str, message: Mapping[str, Any], delay_s: int = 0, *, was_seen: bool = False
-    ) -> None:
+    def give_back(self, url: str, message: SqsMessage, delay_s: int = 0, *, was_seen: bool = False) -> None:
         """Return a message that has not failed, so that a redrive policy does not move it away.
 
         Args:

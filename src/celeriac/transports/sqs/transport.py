@@ -4,13 +4,17 @@ import threading
 from collections import deque
 from typing import Any
 
+from kombu.connection import Connection
+from kombu.transport.base import Transport as BaseTransport
 from kombu.transport.SQS import Transport as KombuTransport
 
 from celeriac.errors import BrokerUnavailable
 from celeriac.internals.transports import consumer_callback_for_queue
 from celeriac.plan.brokers import SQS
 from celeriac.system.waker import EventLoopWaker
-from celeriac.transports.sqs.channel import Channel
+from celeriac.transports.driver import ReceivingWorker
+from celeriac.transports.payload import KombuPayload
+from celeriac.transports.sqs.channel import Channel as SqsChannel
 from celeriac.transports.sqs.errors import FAILURES
 from celeriac.transports.transport import EventLoopTransport, Sources
 
@@ -26,19 +30,19 @@ class Transport(EventLoopTransport, KombuTransport):
     """
 
     capabilities = SQS
-    Channel = Channel
+    Channel = SqsChannel
     connection_errors = (*KombuTransport.connection_errors, BrokerUnavailable)
     channel_errors = (*KombuTransport.channel_errors, *FAILURES)
 
-    def __init__(self, client: Any, **kwargs: Any) -> None:
+    def __init__(self, client: Connection, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
-        self._arrived: deque[tuple[Any, str, dict[str, Any]]] = deque()
+        self._arrived: deque[tuple[SqsChannel, str, KombuPayload]] = deque()
         self._waker: EventLoopWaker | None = None
         self._lock = threading.Lock()
         self._serves_worker = False
         self._has_started_consuming = False
 
-    def prepare_worker(self, consumer: Any) -> None:
+    def prepare_worker(self, consumer: ReceivingWorker) -> None:
         self._serves_worker = True
 
     @property
@@ -73,12 +77,12 @@ class Transport(EventLoopTransport, KombuTransport):
         """The number of received messages that the consumer has yet to see."""
         return len(self._arrived)
 
-    def enqueue_delivery(self, channel: Any, queue: str, payload: dict[str, Any]) -> None:
+    def enqueue_delivery(self, channel: SqsChannel, queue: str, payload: KombuPayload) -> None:
         """Queue a message for delivery to the consumer. Any thread may call this."""
         self._arrived.append((channel, queue, payload))
         self._request_immediate_iteration()
 
-    def requeue_undelivered_of_channel(self, channel: Any) -> None:
+    def requeue_undelivered_of_channel(self, channel: SqsChannel) -> None:
         """Requeue the messages that a channel has received but not delivered to its consumer."""
         # Rotate the deque one item at a time, because other channels' receivers are still appending.
         for _ in range(len(self._arrived)):
@@ -111,7 +115,7 @@ class Transport(EventLoopTransport, KombuTransport):
             if self._waker is not None:
                 self._waker.wake()
 
-    def close_connection(self, connection: Any) -> None:
+    def close_connection(self, connection: BaseTransport) -> None:
         super().close_connection(connection)
         with self._lock:
             waker, self._waker = self._waker, None
