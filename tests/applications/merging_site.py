@@ -29,6 +29,7 @@ class Site:
         celeriac.outbox_table(tables)
         tables.create_all(self.engine)
         self.during_run: Callable[[], object] = lambda: None
+        self.log: list[str] = []
 
         def echo(value: Any, key: str = "k") -> Any:
             self.shop.ran.append(value)

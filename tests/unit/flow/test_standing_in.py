@@ -15,6 +15,7 @@ from applications.merging_site import OpenSite, Site
 from celeriac import Debounce, Policy, Unique
 from celeriac.flow.merging.at_worker import UnclaimedCallMerger
 from celeriac.flow.merging.call_log import CallLogs
+from celeriac.message import TaskMessage
 from support.messages import take_all
 
 HOURLY = Policy(unique=Unique(until="1h"))
@@ -395,3 +396,72 @@ def test_step_of_a_workflow_is_not_cancelled(open_site: OpenSite) -> None:
     workflow = chain(site.echo.si("step"), site.shop.b.s()).delay()
     site.finish([workflow, site.send("delay", "new")])
     assert sorted(site.shop.ran) == ["new", "step", "step"]
+
+
+def capped_jobs(open_site: OpenSite, on_conflict: str, concurrency: int = 2, **policy: Any) -> Site:
+    """Return a site whose jobs share one `ordered` limit, and each wait for an event with their value as its key."""
+    unique = Unique(on_conflict=on_conflict, key="key")
+    site = open_site(Policy(ordered=True, concurrency=concurrency, unique=unique, **policy))
+
+    def job() -> None:
+        value = site.shop.ran[-1]
+        with celeriac.on_cancel("undo", site.log.append, f"undo {value}"):
+            celeriac.step("start", site.log.append, value)
+            celeriac.receive("done", key=value)
+
+    site.during_run = job
+    return site
+
+
+def end_job(site: Site, value: str) -> None:
+    site.shop.app.set_current()
+    celeriac.tell("done", key=value)
+    site.shop.work()
+
+
+@pytest.mark.parametrize("way", ["delay", "outbox", "send_task", "stock", "group"])
+def test_superseding_keeps_the_limit_of_unfinished_jobs(open_site: OpenSite, way: str) -> None:
+    site = capped_jobs(open_site, "cancel")
+    results = {}
+    for value in ("a1", "b1", "a2", "c1", "d1", "c2", "b2"):
+        results[value] = site.send(way, value, value[0])
+        site.shop.work()
+    # The turn of "b1" goes to the oldest call that is waiting.
+    assert site.log == ["a1", "b1", "undo a1", "a2", "undo b1", "d1"]
+    for value in ("a2", "d1", "c2", "b2"):
+        end_job(site, value)
+    assert site.log[6:] == ["c2", "b2"]
+    revoked = {value for value, result in results.items() if result.state != "SUCCESS"}
+    assert revoked == {"a1", "b1", "c1"}
+    assert_no_turn_is_held(site)
+
+
+def assert_no_turn_is_held(site: Site) -> None:
+    permits = site.shop.flow.context.permits
+    usages = permits.read_limit_usage(permits.active_limit_names("", 100))
+    assert not any(usage.running or usage.reserved or usage.parked for usage in usages)
+
+
+@pytest.mark.parametrize("way", ["delay", "outbox", "send_task"])
+@pytest.mark.parametrize("on_conflict", ["join", "drop", "again"])
+def test_duplicate_of_an_ordered_job_takes_no_turn(open_site: OpenSite, way: str, on_conflict: str) -> None:
+    site = capped_jobs(open_site, on_conflict, results=celeriac.plan.TaskResults(ignore=True))
+    for value in ("a1", "a2", "b1", "c1"):
+        site.send(way, value, value[0])
+        site.shop.work()
+    assert site.log == ["a1", "b1"]
+    for value in ("a1", "b1", "c1", "a2"):
+        end_job(site, value)
+    assert sorted(site.log) == ["a1", *["a2"] * (on_conflict == "again"), "b1", "c1"]
+    assert_no_turn_is_held(site)
+
+
+def test_duplicate_in_line_behind_a_dead_letter_does_not_prevent_its_replay(open_site: OpenSite) -> None:
+    site = open_site(Policy(ordered=True, concurrency=1, unique=Unique(on_conflict="cancel", key="key")))
+    site.send("delay", "bad")
+    site.shop.work()
+    newer = site.send("delay", "good")
+    assert site.shop.work() == ["bad"]
+    assert site.shop.blocked() == [newer.id]
+    (letter,) = take_all(site.shop.app, site.shop.plan.letters.queue)
+    assert site.shop.flow.unique.find_active_duplicate_task_id(TaskMessage(headers=letter.headers)) is None

@@ -28,7 +28,8 @@ def codes_of(policy: Policy, limits: dict[str, SharedLimit]) -> list[str]:
         ),
         (Policy(concurrency=2, ordered=True), {}, []),
         (Policy(ordered=True), {}, ["PLAN-211"]),
-        (Policy(concurrency=1, ordered=True, unique=Unique()), {}, ["PLAN-211"]),
+        (Policy(concurrency=1, ordered=True, unique=Unique(on_conflict="replace", key="")), {}, ["PLAN-211"]),
+        (Policy(concurrency=2, ordered=True, unique=Unique(on_conflict="cancel")), {}, []),
     ],
 )
 def test_fair_and_ordered_need_their_limits(policy, limits, codes):
