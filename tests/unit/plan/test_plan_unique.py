@@ -4,7 +4,8 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.plan import Debounce, Plan, Policy, Unique, check, read_plan
+from celeriac.plan import Debounce, Plan, Policy, Schedule, Unique, check, read_plan
+from celeriac.plan.check import check_policies
 
 SHARED = {"broker": "redis://localhost/0"}
 HOUR = timedelta(hours=1)
@@ -60,3 +61,31 @@ def test_compatible_options_are_accepted(policy):
 def test_cancelling_is_refused_on_a_broker_that_cannot_stop_tasks():
     plan = Plan(tasks={"a": Policy(unique=Unique(on_conflict="cancel"))}, broker="sqs://")
     assert "PLAN-540" in {each.code for each in check(plan)}
+    (in_code,) = [
+        found.problem
+        for found in check_policies(Plan(broker="sqs://"), plan.tasks)
+        if found.problem.code == "PLAN-540"
+    ]
+    assert in_code.at == "the policy of a, Policy.unique.on_conflict"
+
+
+def test_list_of_one_argument_stays_a_list(tmp_path):
+    (tmp_path / "celeriac.toml").write_text('[tasks.a]\nunique = { key = ["doc"] }')
+    assert read_plan(tmp_path / "celeriac.toml").tasks["a"].unique.key == ("doc",)
+
+
+@pytest.mark.parametrize(
+    ("trigger", "at_most", "is_refused"),
+    [
+        ({"every": timedelta(minutes=1)}, None, True),
+        ({"cron": "*/2 * * * *"}, None, True),
+        ({"every": timedelta(minutes=1)}, timedelta(minutes=5), False),
+        ({"every": timedelta(minutes=3)}, None, False),
+        ({"cron": "* 9-17 * * *"}, None, False),
+        ({"cron": "* * * * mon"}, None, False),
+    ],
+)
+def test_schedule_that_a_debounce_would_postpone_for_ever_is_refused(trigger, at_most, is_refused):
+    debounce = Debounce(quiet=timedelta(minutes=2), at_most=at_most)
+    plan = Plan(tasks={"a": Policy(debounce=debounce)}, schedules={"often": Schedule(task="a", **trigger)})
+    assert ("PLAN-541" in {each.code for each in check(plan)}) == is_refused
