@@ -16,6 +16,7 @@ from celeriac.plan.tables.tasks import Outbox as OutboxSettings
 from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import drain_outbox
 from celeriac.publish.outbox.store import Outbox
+from support.messages import move_all
 
 
 class Site:
@@ -68,10 +69,10 @@ class Site:
                 return app.AsyncResult(sent.id)
         return self.echo.delay(*args)
 
-    def hold_back(self, *args: Any) -> Any:
-        """Send a call that is due, to a queue that the worker does not consume."""
-        result = self.echo.apply_async(args, queue="idle")
-        self.shop.app.amqp.queues.pop("idle")
+    def hold_back(self, *args: Any, **options: Any) -> Any:
+        """Send a call that is due, and keep the worker from receiving it."""
+        result = self.echo.apply_async(args, **options)
+        move_all(self.shop.app, "idle")
         return result
 
     def finish(self, results: list[Any]) -> list[Any]:

@@ -29,6 +29,7 @@ from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
 from celeriac.publish.outbox.store import Outbox
 from servers.pgbouncer_server import running_pgbouncer
+from support.messages import move_all
 
 LONG = timedelta(minutes=10)
 
@@ -282,8 +283,8 @@ def test_a_debounced_call_keeps_its_budget(open_shop, trips):
 @pytest.mark.parametrize("server_url", ["postgres", "redis"], indirect=True)
 def test_a_duplicate_costs_nothing_while_it_waits(open_shop, trips):
     shop = open_shop(POLICIES["unique"])
-    shop.a.apply_async(["held back"], queue="idle")
-    del shop.app.amqp.queues["idle"]
+    shop.a.delay("held back")
+    move_all(shop.app, "idle")
     idle = least_requests(trips, lambda _: shop.work())
 
     def send_and_park(_):

@@ -24,6 +24,21 @@ def take_all(app: Celery, queue: str = "") -> list[Any]:
     return taken
 
 
+def move_all(app: Celery, queue: str) -> None:
+    """Move the messages of the default queue to one that the app does not consume, without telling flow control."""
+    messages = take_all(app)
+    with app.connection() as connection:
+        writer = connection.SimpleQueue(queue)
+        for message in messages:
+            writer.put(
+                message.body,
+                headers=message.headers,
+                content_type=message.content_type,
+                content_encoding=message.content_encoding,
+            )
+        writer.close()
+
+
 def empty_spool(plan: Plan) -> None:
     """Delete the spooled tasks, which this process would otherwise report when it exits."""
     spool = Spool.of(plan)

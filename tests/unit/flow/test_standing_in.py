@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import nullcontext
 from datetime import timedelta
+from threading import Thread
 from typing import Any
 from unittest.mock import patch
 
@@ -38,6 +39,34 @@ def test_call_does_not_wait_for_one_that_is_due_later(
     assert site.finish([site.send(way, 1)]) == [1]
 
 
+@SENDERS
+@JOIN_OR_DROP
+def test_call_does_not_wait_for_one_in_another_queue(open_site: OpenSite, way: str, on_conflict: str) -> None:
+    site = open_site(Policy(unique=Unique(on_conflict=on_conflict)))
+    site.echo.apply_async([1], queue="idle")
+    site.shop.app.amqp.queues.pop("idle")
+    result = site.send(way, 1)
+    assert site.shop.work() == [1]
+    assert result.result == 1
+
+
+def test_call_joins_one_from_another_queue_that_has_started(open_site: OpenSite) -> None:
+    site = open_site(Policy(unique=Unique()))
+    joined = []
+
+    def join_and_retry() -> None:
+        sender = Thread(target=lambda: joined.append(site.echo.apply_async([1], queue="urgent")))
+        sender.start()
+        sender.join()
+        site.echo.retry(countdown=3600)
+
+    site.during_run = join_and_retry
+    first = site.echo.delay(1)
+    site.shop.work()
+    joined.append(site.echo.apply_async([1], queue="urgent"))
+    assert [result.id for result in joined] == [first.id] * 2
+
+
 def test_call_joins_one_that_is_due_earlier_or_is_being_retried(open_site: OpenSite) -> None:
     site = open_site(Policy(unique=Unique()))
     first = site.echo.apply_async([1], countdown=60)
@@ -65,8 +94,7 @@ def test_call_outlasts_one_that_expires(
     open_site: OpenSite, skip_minutes: SkipMinutes, way: str, on_conflict: str
 ) -> None:
     site = open_site(Policy(unique=Unique(on_conflict=on_conflict)))
-    site.echo.apply_async([1], expires=30, queue="idle")
-    site.shop.app.amqp.queues.pop("idle")
+    site.hold_back(1, expires=30)
     plain = site.send(way, 1)
     assert site.shop.work() == []
     skip_minutes(site.shop, 1)
@@ -282,7 +310,7 @@ def test_sweeper_cancels_the_older_call_if_the_sender_could_not(
 ) -> None:
     site = open_site(CANCEL)
     older = site.echo.apply_async(["old"], countdown=86400)
-    with patch.object(site.shop.app.control, "revoke", side_effect=OSError):
+    with patch("celeriac.flow.merging.unique.cancel_calls", side_effect=OSError):
         newer = site.echo.delay("new")
     skip_minutes(site.shop, 1)
     site.finish([older, newer])

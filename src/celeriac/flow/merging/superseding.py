@@ -1,8 +1,22 @@
-"""Tells the equal calls that are older than a new one from those that are newer."""
+"""Cancels the equal calls that are older than a new one, under `on_conflict = "cancel"`."""
 
+from collections.abc import Mapping
+from typing import Protocol, runtime_checkable
+
+from celeriac.flow.context import FlowContext
 from celeriac.flow.merging.call_log import CallLog
 from celeriac.flow.merging.claims import UniquenessClaim
 from celeriac.message import TaskMessage
+
+#: The ids of calls, each with its queue if it is known to have been published and not to have started.
+type OlderCalls = Mapping[str, str | None]
+
+
+@runtime_checkable
+class _WithdrawingControl(Protocol):
+    """`worker.revoking.Control`. An application can use another class for `app.control`."""
+
+    def revoke_unstarted(self, task_id: str, queue: str) -> bool: ...
 
 
 def has_newer_call(claim: UniquenessClaim, message: TaskMessage) -> bool:
@@ -13,20 +27,36 @@ def has_newer_call(claim: UniquenessClaim, message: TaskMessage) -> bool:
     return claim.newest_at * 1e6 > message.position_us
 
 
-def calls_older_than(message: TaskMessage, claim: UniquenessClaim | None, log: CallLog) -> set[str]:
+def calls_older_than(message: TaskMessage, claim: UniquenessClaim | None, log: CallLog) -> OlderCalls:
     """Return the unfinished calls that were made before this one. The steps of workflows are never among them."""
-    older = set()
+    older: dict[str, str | None] = {}
     if log.pending is not None and log.pending.place < message.position_us:
-        older.add(log.pending.task_id)
-    if log.last is not None and not log.last.ended_at and log.last.place < message.position_us:
-        older.add(log.last.task_id)
+        older[log.pending.task_id] = log.pending.queue or None
     if claim is not None and _is_newest(message, claim):
-        older.update(claim.held)
+        older |= dict.fromkeys(claim.held)
         # An exclusive holder is a step of a workflow, or else the log has it.
         if not claim.is_exclusive:
-            older.add(claim.task_id)
+            is_unstarted = claim.is_sent and not (claim.has_begun or claim.ran_before)
+            older[claim.task_id] = claim.queue if is_unstarted else None
+    if log.last is not None and not log.last.ended_at and log.last.place < message.position_us:
+        older[log.last.task_id] = None
     # A task's call to itself is its next run.
-    return older - {message.id, message.headers.get("parent_id")}
+    spared = (message.id, message.headers.get("parent_id"))
+    return {task_id: queue for task_id, queue in sorted(older.items()) if task_id not in spared}
+
+
+def cancel_calls(context: FlowContext, calls: OlderCalls) -> None:
+    """Cancel calls. One that is still waiting for its start needs neither a broadcast nor a search of all queues."""
+    control = context.app.control
+    left = []
+    for task_id, queue in calls.items():
+        is_removed = (
+            queue and isinstance(control, _WithdrawingControl) and control.revoke_unstarted(task_id, queue)
+        )
+        if not is_removed:
+            left.append(task_id)
+    if left:
+        control.revoke(left, terminate=True)
 
 
 def _is_newest(message: TaskMessage, claim: UniquenessClaim) -> bool:
