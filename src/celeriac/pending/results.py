@@ -141,10 +141,11 @@ class TaskScanResult:
 
 @dataclass(frozen=True)
 class TaskRemovalResult:
-    """The ids of the tasks that were revoked and removed. The stores in `gaps` may still hold matching tasks."""
+    """The tasks that were revoked and removed. The stores in `gaps` may still hold matching tasks."""
 
     ids: tuple[str, ...]
     gaps: tuple[UnavailableStore, ...] = ()
+    task_names: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -124,22 +124,28 @@ def _find_merging_on_rpc(app: Celery, tasks: Mapping[str, BoundTask]) -> Iterato
 
 
 def _find_unencrypted_results(app: Celery, tasks: Mapping[str, BoundTask]) -> Iterator[PlanError]:
+    """Refuse a backend that cannot encrypt. A task inherits encryption in the workflow of an encrypted one."""
     guard = message_guard_of(app)
-    if guard is None:
+    encrypted = [name for name in tasks if guard is not None and guard.requires_encryption(name)]
+    if not encrypted:
         return
-    for name, task in tasks.items():
-        stores_nothing = task.ignore_result and not task.store_errors_even_if_ignored
-        if stores_nothing or not guard.requires_encryption(name):
+    for name in (*encrypted, *(name for name in tasks if policy_of(tasks[name]).encrypt is None)):
+        task = tasks[name]
+        if task.ignore_result and not task.store_errors_even_if_ignored:
             continue
         backend = _backend_class_of(app, task)
         if not issubclass(backend, ResultBackend | DisabledBackend):
+            subject = f"{name} is encrypted"
+            if name not in encrypted:
+                subject += f" whenever it follows {encrypted[0]}"
             yield PlanError(
                 "PLAN-981",
-                f"{name} is encrypted, but {backend.__module__}.{backend.__qualname__} would store its results and "
-                "errors in plain text.",
+                f"{subject}, but {backend.__module__}.{backend.__qualname__} would store its results and errors in "
+                "plain text.",
                 at=f"the policy of {name}",
                 fix="keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add "
-                "results = { ignore = true } to the entry of each encrypted task",
+                "results = { ignore = true } to each encrypted task, and encrypt = false to those that never get "
+                "their data",
             )
             return
 

@@ -19,6 +19,7 @@ from celeriac.pending import (
     PendingState,
     PendingStore,
     PendingTask,
+    StoredMessage,
     TaskExportResult,
     TaskFilter,
     TaskLookupResult,
@@ -171,7 +172,14 @@ class PendingTasks:
         """
         app = self._system.app
         starts = UnusedStarts(app)
-        revoke = make_revoke_callback(app, starts)
+        names: set[str] = set()
+        record_as_revoked = make_revoke_callback(app, starts)
+
+        def revoke(messages: Sequence[StoredMessage]) -> Collection[str]:
+            revoked = record_as_revoked(messages)
+            names.update(message.name for message in messages if message.id in revoked)
+            return revoked
+
         removed: dict[str, None] = {}
         gaps: dict[str, UnavailableStore] = {}
         for _ in range(_MAX_REMOVAL_PASSES):
@@ -187,7 +195,7 @@ class PendingTasks:
             if len(removed) == count_before:
                 break
         give_up_starts(app, starts)
-        return TaskRemovalResult(tuple(removed), tuple(gaps.values()))
+        return TaskRemovalResult(tuple(removed), tuple(gaps.values()), tuple(sorted(names)))
 
     def export(
         self, target: Celery, on_progress: Callable[[int], object] = _noop_progress_callback
