@@ -77,68 +77,72 @@ def describe_unpublished_task(task: PendingTask) -> VerdictText:
     )
 
 
-def describe_blocked_task(  # noqa: PLR0912, PLR0915 - one case for each kind of wait
-    task: PendingTask, *, takes_value: bool = False
-) -> VerdictText:
+def describe_blocked_task(task: PendingTask, *, takes_value: bool = False) -> VerdictText:
     """Describe a task that is waiting for flow control, with its position and the tasks that it is waiting for."""
-    name = task.task or "The task"
+    if task.reason in ("concurrency", "rate"):
+        predicate, next_step = _describe_wait_for_limit(task)
+    elif task.reason in ("breaker", "pause", "duplicate", "batch"):
+        predicate, next_step = _describe_held_task(task)
+    else:
+        predicate, next_step = _describe_dependent(task, takes_value=takes_value)
+    return "waiting", f"{task.task or 'The task'} {predicate}", next_step
+
+
+def _describe_wait_for_limit(task: PendingTask) -> tuple[str, NextStep]:
     subject = task.blocked_by or ""
-    key = f" for key {task.key}" if task.key else ""
-    until = ""
-    timeout = ""
-    if task.due_at is not None:
-        due = format_local_time(task.due_at)
-        until = f" until {due}"
-        timeout = f" It times out at {due}."
-    position = ""
-    if task.position is not None:
-        position = f" It is {_describe_queue_position(task.position)}."
-    first_holder = suggest_why(task.holders[0]) if task.holders else None
-    quoted = shell_quote(subject)
-    next_step: NextStep
-    match task.reason:
-        case "concurrency" if task.is_ordered and task.holders:
-            wait = KeyWait(task.holders[0], task.holder_state or "queued", task.letter)
-            sentence = f"{name} is ordered{key}, and is waiting for the earlier {wait.describe()}.{position}"
-            next_step = Command(wait.advise(), "task", wait.task_id)
-            if task.letter is not None:
-                next_step = _suggest_letter(task.letter, wait.advise())
-        case "concurrency":
-            limit = f'the concurrency limit "{subject}"{key}'
-            option = ""
-            if task.has_own_limit:
-                limit += ", which has an override"
-                option = f" --key {shell_quote(task.key)}"
-            sentence = f"{name} is waiting for {limit}.{position}{_describe_permit_holders(task)}"
-            next_step = Command(f"to run more at once: celeriac limits {quoted}{option} --concurrency N")
-        case "rate":
-            sentence = f'{name} is waiting for the rate limit "{subject}"{key}{until}.{position}'
-            next_step = Command(f"to raise the rate: celeriac limits {quoted} --rate RATE")
-            if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
-                next_step = "to let more tasks start, raise its rates in the plan"
-        case "breaker":
-            which = f" ({subject})" if subject else ""
-            sentence = f"{name} is blocked by a circuit breaker{which}."
-            next_step = Command("celeriac breakers")
-        case "pause":
-            sentence = f"{name} is waiting, because {subject} is paused{until}."
-            next_step = Command(f"celeriac resume {quoted}")
-        case "duplicate":
-            earlier = f" ({', '.join(task.holders)})" if task.holders else ""
-            sentence = f"{name} is waiting for an earlier call of the same unique task{earlier} to finish."
-            next_step = first_holder
-        case "batch":
-            sentence = f"{name} is waiting for its batch{key}.{_describe_batch_progress(task)}"
-            next_step = None
-        case "dependency":
-            sentence = f"{name} is waiting for the task {subject} to succeed.{timeout}"
-            next_step = suggest_why(subject)
-        case _:
-            sentence = f'{name} is waiting for the event "{subject}"{key}.{timeout}'
-            option = f" --key {shell_quote(task.key)}" if task.key else ""
-            value = " --value JSON" if takes_value else ""
-            next_step = Command(f"to let it run: celeriac tell {quoted}{option}{value}")
-    return "waiting", sentence, next_step
+    command = f"celeriac limits {shell_quote(subject)}"
+    position = "" if task.position is None else f" It is {_describe_queue_position(task.position)}."
+    if task.reason == "rate":
+        predicate = f'is waiting for the rate limit "{subject}"{_for_key(task)}{_until(task)}.{position}'
+        if task.capacity:  # Only named rates have a permit queue, and they cannot be overridden.
+            return predicate, "to let more tasks start, raise its rates in the plan"
+        return predicate, Command(f"to raise the rate: {command} --rate RATE")
+    if task.is_ordered and task.holders:
+        wait = KeyWait(task.holders[0], task.holder_state or "queued", task.letter)
+        predicate = f"is ordered{_for_key(task)}, and is waiting for the earlier {wait.describe()}.{position}"
+        if task.letter is not None:
+            return predicate, _suggest_letter(task.letter, wait.advise())
+        return predicate, Command(wait.advise(), "task", wait.task_id)
+    limit = f'the concurrency limit "{subject}"{_for_key(task)}'
+    if task.has_own_limit:
+        limit += ", which has an override"
+        command += f" --key {shell_quote(task.key)}"
+    predicate = f"is waiting for {limit}.{position}{_describe_permit_holders(task)}"
+    return predicate, Command(f"to run more at once: {command} --concurrency N")
+
+
+def _describe_held_task(task: PendingTask) -> tuple[str, NextStep]:
+    subject = task.blocked_by or ""
+    if task.reason == "breaker":
+        which = f" ({subject})" if subject else ""
+        return f"is blocked by a circuit breaker{which}.", Command("celeriac breakers")
+    if task.reason == "pause":
+        resume = Command(f"celeriac resume {shell_quote(subject)}")
+        return f"is waiting, because {subject} is paused{_until(task)}.", resume
+    if task.reason == "batch":
+        return f"is waiting for its batch{_for_key(task)}.{_describe_batch_progress(task)}", None
+    earlier = f" ({', '.join(task.holders)})" if task.holders else ""
+    next_step = suggest_why(task.holders[0]) if task.holders else None
+    return f"is waiting for an earlier call of the same unique task{earlier} to finish.", next_step
+
+
+def _describe_dependent(task: PendingTask, *, takes_value: bool) -> tuple[str, NextStep]:
+    subject = task.blocked_by or ""
+    timeout = "" if task.due_at is None else f" It times out at {format_local_time(task.due_at)}."
+    if task.reason == "dependency":
+        return f"is waiting for the task {subject} to succeed.{timeout}", suggest_why(subject)
+    option = f" --key {shell_quote(task.key)}" if task.key else ""
+    value = " --value JSON" if takes_value else ""
+    tell = Command(f"to let it run: celeriac tell {shell_quote(subject)}{option}{value}")
+    return f'is waiting for the event "{subject}"{_for_key(task)}.{timeout}', tell
+
+
+def _for_key(task: PendingTask) -> str:
+    return f" for key {task.key}" if task.key else ""
+
+
+def _until(task: PendingTask) -> str:
+    return "" if task.due_at is None else f" until {format_local_time(task.due_at)}"
 
 
 def suggest_why(task_id: str, introduction: str = "") -> Command:
