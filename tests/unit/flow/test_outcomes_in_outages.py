@@ -27,7 +27,7 @@ def test_message_is_held_until_its_outcome_is_recorded(
     dependent = shop.b.apply_async(after=[first.id])
     shop.flow.overrides.refresh()
     with (
-        failing(shop.flow.dependencies, "record_unstored_outcomes", OUTAGE),
+        failing(shop.flow.dispatcher.waker, "end_unstored_tasks", OUTAGE),
         patch.object(shop.flow.outcomes, "add_finished_task"),
         patch.object(finishing, "_unreported_children") as held,
         patch.object(Request, "settle_message") as settle,

@@ -20,7 +20,7 @@ from celeriac.errors import CoordinationError
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.permits.dispatcher import PermitDispatcher
-from celeriac.flow.waits.dependencies import TaskDependencyTracker
+from celeriac.flow.waits.dependencies import UNSTORED, TaskDependencyTracker
 from celeriac.internals.python import cached_property
 from celeriac.message import TaskMessage
 from celeriac.system.deadlines import call_with_timeout
@@ -132,7 +132,7 @@ class TaskOutcomeRecorder:
 
     def record_dropped_call(self, task_id: str) -> None:
         """Record that a call will not run although its result says SUCCESS. Raises `CoordinationError` in an outage."""
-        self._dispatcher.publish_released_tasks(self._dependencies.record_dropped_call(task_id))
+        self._report([_TaskOutcome(task_id, states.REVOKED + UNSTORED, False, time.monotonic())])
 
     def record_outcomes_now(self, task_ids: list[str], state: str, *, has_result: bool = False) -> None:
         """Like `record_outcomes`, for a caller that has no message to keep. A failure is repeated in the background."""
@@ -151,10 +151,8 @@ class TaskOutcomeRecorder:
                 stored[outcome.task_id] = outcome.state
             else:
                 unstored[outcome.task_id] = outcome.state
-        self._dispatcher.publish_released_tasks(self._dependencies.record_unstored_outcomes(unstored))
-        self._dispatcher.publish_released_tasks(
-            self._dependencies.record_outcomes_and_release_dependents(stored)
-        )
+        self._dispatcher.publish_released_tasks(self._dispatcher.waker.end_unstored_tasks(unstored))
+        self._dispatcher.publish_released_tasks(self._dispatcher.waker.end_awaited_tasks(stored))
 
     def _report_before_exit(self, **_: object) -> None:
         """Report the outcomes that only this process knows. The sweeper finds a stored result by itself."""

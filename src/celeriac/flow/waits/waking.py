@@ -4,12 +4,12 @@ The commit that records an outcome or an event also opens its queue, and returns
 dispatcher publishes those, and one more commit confirms them and removes their triggers.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import batched, chain, zip_longest
 
 from celery import states
 
-from celeriac.coordination import Change, Write
+from celeriac.coordination import ABSENT, Change, ConditionalWrite, Write
 from celeriac.coordination.permits import (
     MAX_HANDOFFS,
     RESEND_AFTER,
@@ -21,15 +21,18 @@ from celeriac.coordination.protocol import MAX_CHANGE_ITEMS
 from celeriac.flow.context import FlowContext
 from celeriac.flow.messages import decode_stored_message, make_handoff, ticket_of
 from celeriac.flow.waits.dependencies import (
+    CHUNK,
     EVENT_TTL,
+    UNSTORED,
     TaskDependencyTracker,
     dependency_wait_deadline,
     fail_wait,
     task_outcome_document_key,
+    unawaited_outcome_ttl,
     without_wait,
 )
 from celeriac.flow.waits.parking import WAIT_KINDS, Parker, encode_alternative, is_alternative
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 
 
 class Waker:
@@ -46,14 +49,57 @@ class Waker:
 
     def end_tasks(self, task_ids: Sequence[str], state: str) -> list[ParkedMessage]:
         """Record the outcome of tasks, even if nothing is waiting for them yet."""
-        outcome = Write(state.encode(), self._context.plan.keep_outcomes)
+        return self._record(dict.fromkeys(task_ids, state))
+
+    def end_unstored_tasks(self, outcomes: Mapping[str, str]) -> list[ParkedMessage]:
+        """Record the final states of tasks that store no result. An unawaited one expires as a result would."""
+        ttl = unawaited_outcome_ttl(self._context)
         handoffs: list[ParkedMessage] = []
-        for chunk in batched(dict.fromkeys(task_ids), MAX_CHANGE_ITEMS):
-            change = Change(
-                writes=dict.fromkeys(map(task_outcome_document_key, chunk), outcome),
-                wakes=[self._names.permit_queue_name("after", task_id) for task_id in chunk],
-            )
-            handoffs += self._context.store.commit(change).handoffs
+        for chunk in batched(outcomes, CHUNK):
+            values = {task_id: _unstored_state(task_id, outcomes[task_id]) for task_id in chunk}
+            writes = [
+                ConditionalWrite(task_outcome_document_key(task_id), ABSENT, value.encode())
+                for task_id, value in values.items()
+            ]
+            versions = zip(chunk, self._context.store.compare_and_swap_many(writes, ttl), strict=True)
+            # A task is parked only once the document exists.
+            known = {task_id: values[task_id] for task_id, version in versions if version == ABSENT}
+            handoffs += self.end_awaited_tasks(known)
+        return handoffs
+
+    def end_awaited_tasks(self, outcomes: Mapping[str, str | None]) -> list[ParkedMessage]:
+        """Record those outcomes that any task is waiting for.
+
+        Args:
+            outcomes: The final state by task id, or None to read it from the result backend.
+        """
+        ended: dict[str, str] = {}
+        recorded: set[str] = set()
+        for chunk in batched(outcomes, CHUNK):
+            documents = self._context.store.load_documents(list(map(task_outcome_document_key, chunk)))
+            for task_id, found in zip(chunk, documents, strict=True):
+                if found is None:
+                    continue
+                state = outcomes[task_id] or self._context.read_result_state(task_id)
+                if state.removesuffix(UNSTORED) in states.READY_STATES:
+                    ended[task_id] = state
+                # A later dependent's sender can have copied the state from the result, without waking the others.
+                if found.value.decode().startswith(state):
+                    recorded.add(task_id)
+        return self._record(ended, recorded)
+
+    def _record(self, outcomes: Mapping[str, str], recorded: Container[str] = ()) -> list[ParkedMessage]:
+        """Store the outcomes that are not `recorded`, and wake the dependents of all in the same commits."""
+        ttl = self._context.plan.keep_outcomes
+        handoffs: list[ParkedMessage] = []
+        for chunk in batched(outcomes, MAX_CHANGE_ITEMS):
+            writes = {
+                task_outcome_document_key(task_id): Write(outcomes[task_id].encode(), ttl)
+                for task_id in chunk
+                if task_id not in recorded
+            }
+            wakes = [self._names.permit_queue_name("after", task_id) for task_id in chunk]
+            handoffs += self._context.store.commit(Change(writes=writes, wakes=wakes)).handoffs
         return handoffs
 
     def occurrence(self, event: str) -> Change:
@@ -174,3 +220,10 @@ class Waker:
         transfer = ParkedTaskTransfer(parked.limit, [parked.ticket], handoff, parked.message)
         (is_taken,) = self._context.permits.transfer_parked_tasks([transfer], RESEND_AFTER)
         return [handoff] if is_taken else []
+
+
+def _unstored_state(task_id: str, state: str) -> str:
+    # A parent compares the states of its children with Celery's.
+    if state == states.SUCCESS and not wire.may_be_child_id(task_id):
+        return state + UNSTORED
+    return state
