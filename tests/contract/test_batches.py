@@ -9,9 +9,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from celeriac.coordination import Coordination
+from celeriac.coordination import Change, Coordination
 from celeriac.coordination.permits import (
     ConcurrencyPermitRequest,
+    ParkedCopy,
     ParkedMessage,
     ParkedTaskTransfer,
     ParkTaskRequest,
@@ -60,6 +61,10 @@ def bundle(
     return permits.transfer_parked_tasks([ParkedTaskTransfer(limit, calls, message)], wait)[0]
 
 
+def withdraw(store: Coordination, limit: str, ticket: str) -> None:
+    store.commit(Change(drops=[ParkedCopy(limit, ticket)]))
+
+
 def waiting(permits: PermitStore, limit: str) -> list[str]:
     return [each.ticket for each in permits.first_parked_messages(limit, 1000)]
 
@@ -69,11 +74,11 @@ def due(permits: PermitStore, prefix: str) -> list[str]:
 
 
 @pytest.fixture(autouse=True)
-def remove_leftovers(permits: PermitStore) -> Iterator[None]:
+def remove_leftovers(coordination: Coordination, permits: PermitStore) -> Iterator[None]:
     """The tests reuse task ids, and an id can only be parked once."""
     yield
     for stored in list(permits.iter_parked_messages("shop/batch/")):
-        permits.remove_parked_task(stored.limit, stored.ticket)
+        withdraw(coordination, stored.limit, stored.ticket)
 
 
 def test_calls_stay_parked_until_a_batch_replaces_them(permits: PermitStore, limit: str) -> None:
@@ -98,9 +103,11 @@ def test_another_call_with_the_same_id_is_not_replaced_by_a_stale_batch(
     assert permits.transfer_parked_tasks([stale._replace(expected=b"message of a")], LONG) == [True]
 
 
-def test_withdrawn_call_cannot_be_batched(permits: PermitStore, limit: str) -> None:
+def test_withdrawn_call_cannot_be_batched(
+    coordination: Coordination, permits: PermitStore, limit: str
+) -> None:
     gather(permits, [call(limit, who) for who in "abc"], LONG)
-    assert permits.remove_parked_task(limit, "b")
+    withdraw(coordination, limit, "b")
     assert not bundle(permits, limit, ["a", "b", "c"], batch(limit), LONG)
     assert waiting(permits, limit) == ["a", "c"]
     assert bundle(permits, limit, ["a", "c"], batch(limit), LONG)
@@ -142,7 +149,7 @@ def test_batch_is_due_when_its_first_call_has_waited(
 )
 @given(steps=_STEPS)
 def test_each_call_is_in_exactly_one_place_after_any_operations(
-    permits: PermitStore, steps: list[tuple[str, int]]
+    coordination: Coordination, permits: PermitStore, steps: list[tuple[str, int]]
 ) -> None:
     """Compare the store with a list."""
     limit = f"shop/batch/{uuid4()}"
@@ -160,7 +167,7 @@ def test_each_call_is_in_exactly_one_place_after_any_operations(
             assert bundle(permits, limit, some, batch(limit, f"batch {turn}"), LONG)
         elif what == "withdraw" and line:
             gone.append(line.pop(number % len(line)))
-            assert permits.remove_parked_task(limit, gone[-1])
+            withdraw(coordination, limit, gone[-1])
         elif what == "stale" and gone and line:
             some = [line[0], gone[number % len(gone)]]
             assert not bundle(permits, limit, some, batch(limit, f"stale {turn}"), LONG)

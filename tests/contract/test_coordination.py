@@ -157,34 +157,6 @@ def test_only_one_concurrent_caller_acquires_the_lease(url: str, name: str) -> N
     assert sum(term is not None for term in got) == 1
 
 
-# Claims
-
-
-def test_claim_is_exclusive_and_idempotent(store: Coordination, name: str) -> None:
-    assert store.claim(name, "a", LONG)
-    assert store.claim(name, "a", LONG)
-    assert not store.claim(name, "b", LONG)
-
-
-def test_only_the_owner_can_release_a_claim(store: Coordination, name: str) -> None:
-    assert store.claim(name, "a", LONG)
-    assert not store.release_claim(name, "b")
-    assert store.release_claim(name, "a")
-    assert not store.release_claim(name, "a")
-    assert store.claim(name, "b", LONG)
-
-
-def test_claim_expires(store: Coordination, name: str, eventually: Eventually) -> None:
-    assert store.claim(name, "a", SHORT)
-    eventually(lambda: store.claim(name, "b", LONG), within=60)
-    assert not store.release_claim(name, "a")
-
-
-def test_only_one_concurrent_claim_succeeds(url: str, name: str) -> None:
-    got = _at_once(8, lambda store, who: store.claim(name, f"owner-{who}", LONG), url)
-    assert sum(got) == 1
-
-
 # Documents
 
 
@@ -362,12 +334,6 @@ def test_the_window_slides(store: Coordination, name: str) -> None:
         if len(counts) > 1 and time.monotonic() - began < 0.9 * seconds:
             break
     assert counts == list(range(1, len(counts) + 1))
-
-
-def test_counts_are_cleared(store: Coordination, name: str) -> None:
-    store.add_to_counter(name, LONG, 3)
-    store.reset_counter(name)
-    assert store.add_to_counter(name, LONG, 1) == 1
 
 
 # Turns
@@ -573,7 +539,10 @@ def test_forked_child_and_parent_can_share_a_store(store: Coordination, url: str
     answers = context.Queue()
 
     def ask() -> None:
-        answers.put(store.acquire(name, "child", LONG) is None and store.claim(name, "child", LONG))
+        answers.put(
+            store.acquire(name, "child", LONG) is None
+            and store.acquire(f"{name}/own", "child", LONG) is not None
+        )
 
     child = context.Process(target=ask)
     child.start()
@@ -581,7 +550,7 @@ def test_forked_child_and_parent_can_share_a_store(store: Coordination, url: str
         assert store.renew(term, LONG)
     assert answers.get(timeout=60) is True
     child.join(60)
-    assert not store.claim(name, "parent", LONG)
+    assert not store.acquire(f"{name}/own", "parent", LONG)
 
 
 def _at_once[Answer](count: int, ask: Callable[[Coordination, int], Answer], url: str) -> list[Answer]:

@@ -9,10 +9,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from celeriac.coordination import Coordination
+from celeriac.coordination import Change, Coordination
 from celeriac.coordination.permits import (
     NO_RUN,
     ConcurrencyPermitRequest,
+    ParkedCopy,
     ParkedMessage,
     ParkTaskRequest,
     Permit,
@@ -330,7 +331,7 @@ def test_a_message_with_another_marker_does_not_take_the_entry_at_its_place(
 
 
 def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(
-    queue: Queue, permits: PermitStore
+    coordination: Coordination, queue: Queue, permits: PermitStore
 ) -> None:
     assert queue.acquire("a")
     queue.park("b")
@@ -342,7 +343,7 @@ def test_a_second_message_with_the_same_id_does_not_overwrite_the_first(
         permits.park_tasks([second._replace(applicant=second.applicant._replace(ticket=alias))]).conflicts
         == []
     )
-    assert permits.remove_parked_task(queue.name, queue.ticket("b"))
+    coordination.commit(Change(drops=[ParkedCopy(queue.name, queue.ticket("b"))]))
     assert permits.find_parked_task(queue.ticket("b")) == (ParkedMessage(queue.name, alias, b"second"), 0)
 
 
@@ -394,7 +395,9 @@ def test_the_capacity_may_change_at_any_time(queue: Queue) -> None:
     assert queue.park("d") == [queue.stored("b"), queue.stored("c")]
 
 
-def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: PermitStore) -> None:
+def test_parked_tasks_can_be_found_counted_and_withdrawn(
+    coordination: Coordination, queue: Queue, permits: PermitStore
+) -> None:
     def classify(stored: ParkedMessage) -> tuple[str, int]:
         raise AssertionError(f"{stored} has a group")
 
@@ -414,7 +417,8 @@ def test_parked_tasks_can_be_found_counted_and_withdrawn(queue: Queue, permits: 
     assert permits.read_first_parked_groups([queue.name, "unused"]) == {queue.name: queue.group}
     assert permits.select_parked_tickets([queue.ticket(it) for it in "acd"]) == {queue.ticket("c")}
     assert permits.limits_of_parked_group(queue.group, 10) == [queue.name]
-    assert [permits.remove_parked_task(queue.name, queue.ticket("b")) for _ in range(2)] == [True, False]
+    for _ in range(2):
+        coordination.commit(Change(drops=[ParkedCopy(queue.name, queue.ticket("b"))]))
     assert permits.find_parked_task(queue.ticket("c")) == (queue.stored("c"), 0)
     assert permits.count_parked_tasks([queue.group]) == 1
 

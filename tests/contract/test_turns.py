@@ -6,7 +6,14 @@ from datetime import timedelta
 
 import pytest
 
-from celeriac.coordination.permits import ORDERED_RUN, ConcurrencyPermitRequest, ParkTaskRequest, PermitStore
+from celeriac.coordination import Change
+from celeriac.coordination.permits import (
+    ORDERED_RUN,
+    ConcurrencyPermitRequest,
+    ParkedCopy,
+    ParkTaskRequest,
+    PermitStore,
+)
 from celeriac.flow.identity import short_sha256_digest
 from support.waiting import eventually
 
@@ -81,10 +88,10 @@ def test_parking_a_task_again_does_not_move_it(line):
     assert line.order() == "a1 a2 b1 a3 a4"
 
 
-def test_removed_tasks_do_not_count_against_their_key(line):
+def test_removed_tasks_do_not_count_against_their_key(coordination, line):
     line.park_each("a1 a2 a3 a4 b1 b2 b3")
     for ticket in ("a2", "a3", "a4"):
-        assert line.permits.remove_parked_task(LIMIT, ticket)
+        coordination.commit(Change(drops=[ParkedCopy(LIMIT, ticket)]))
     line.park("a5")
     assert line.order() == "a1 a5 b1 b2 b3"
 

@@ -1,4 +1,4 @@
-"""The coordination store: leader leases, claims, versioned documents, counters, rates and permits.
+"""The coordination store: leader leases, versioned documents, counters, rates and permits.
 
 Every operation is atomic and uses the store's clock. Redis, PostgreSQL and SQLite implement the same protocol. If the
 store is unreachable, operations raise `CoordinationUnavailable`, and callers must not rely on an earlier answer beyond

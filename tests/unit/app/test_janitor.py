@@ -8,6 +8,7 @@ import pytest
 
 from celeriac import create_app
 from celeriac.app.services.retention import chores_of
+from celeriac.coordination import ABSENT
 from celeriac.flow import flow_of
 from celeriac.plan import Plan
 from celeriac.records.run import Description, Run, RunEvent
@@ -82,10 +83,10 @@ def test_chores_delete_expired_rows_without_a_further_write(tmp_path, eventually
     with create_app(plan) as app, closing(flow_of(app).context) as context:
         app.conf.result_expires = 0.01
         app.backend.store_result("old", 1, "SUCCESS")
-        context.store.claim("old", "me", timedelta(milliseconds=1))
-        context.store.claim("new", "me", timedelta(days=1))
+        context.store.compare_and_swap("old", ABSENT, b"", timedelta(milliseconds=1))
+        context.store.compare_and_swap("new", ABSENT, b"", timedelta(days=1))
         with Janitor().running(*chores_of(app)):
-            eventually(lambda: (count("r.db", "results"), count("c.db", "celeriac_claims")) == (0, 1))
+            eventually(lambda: (count("r.db", "results"), count("c.db", "celeriac_documents")) == (0, 1))
 
 
 def test_activity_expires_without_a_further_task(tmp_path):

@@ -60,11 +60,11 @@ def test_setting_the_clock_of_the_machine_moves_no_lease(
     late.close()
 
 
-def test_leases_and_claims_expire_by_wall_time_after_a_reboot(
+def test_leases_expire_by_wall_time_after_a_reboot(
     store: SqlCoordination, machine: Machine, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = store.acquire("l", "a", MINUTE)
-    store.claim("k", "a", MINUTE * 10)
+    store.acquire("k", "a", MINUTE * 10)
     machine.steady, machine.wall = 3.0, machine.wall + 90
     monkeypatch.setattr("celeriac.coordination.sql.store.boot_id", lambda: "another boot")
     rebooted = SqlCoordination(f"sqlite:///{file}", clock=machine.clock)
@@ -72,9 +72,9 @@ def test_leases_and_claims_expire_by_wall_time_after_a_reboot(
     assert old is not None
     assert new is not None
     assert new.number > old.number
-    assert not rebooted.claim("k", "b", MINUTE)
+    assert not rebooted.acquire("k", "b", MINUTE)
     machine.wait(600)
-    assert rebooted.claim("k", "b", MINUTE)
+    assert rebooted.acquire("k", "b", MINUTE)
     rebooted.close()
 
 
@@ -96,23 +96,21 @@ def test_pruning_deletes_expired_rows_but_keeps_term_numbers(
     store: SqlCoordination, machine: Machine, file: Path
 ) -> None:
     store.acquire("l", "a", MINUTE)
-    store.claim("k", "a", MINUTE)
     store.compare_and_swap("d", ABSENT, b"x", MINUTE)
     store.compare_and_swap("kept", ABSENT, b"x")
     store.add_to_counter("c", MINUTE)
     machine.wait(120)
-    store.claim("other", "a", MINUTE)
     store.delete_expired()
     with sqlite3.connect(file) as database:
         rows = {
             table: database.execute(f"SELECT count(*) FROM celeriac_{table}").fetchone()[0]
-            for table in ("leases", "claims", "documents", "counts")
+            for table in ("leases", "documents", "counts")
         }
-    assert rows == {"leases": 1, "claims": 1, "documents": 1, "counts": 0}
+    assert rows == {"leases": 1, "documents": 1, "counts": 0}
 
 
 def test_a_store_of_a_newer_celeriac_is_refused_and_left_alone(store: SqlCoordination, file: Path) -> None:
-    store.claim("k", "a", MINUTE)
+    store.acquire("k", "a", MINUTE)
     with sqlite3.connect(file) as database:
         database.execute("UPDATE celeriac_coordination SET version = 99")
     with pytest.raises(CoordinationError, match="COORD-005"):

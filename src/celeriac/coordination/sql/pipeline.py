@@ -6,7 +6,7 @@ PostgreSQL keeps a transaction's locks until its commit is on disk, so the tasks
 disk. A transaction that *unlocks early* commits without waiting, and a second one follows in the same request. That one
 writes a filler row and commits normally. The log is sequential, so its reply means that both are on disk and on the
 synchronous standbys. Others can read the changes a moment earlier. That is safe only if they also write before they
-act, as the next holder of a limit's lock does, and a worker that claims a message.
+act, as the next holder of a limit's lock does, and a worker that takes a message.
 """
 
 import re

@@ -76,10 +76,10 @@ def _records(url: str, folder: Path) -> tuple[Any, Callable[[Any, str], object]]
 
 
 def _coordination(url: str, folder: Path) -> tuple[Any, Callable[[Any, str], object]]:
-    def claim(store: Coordination, name: str) -> bool:
-        return store.claim(name, "me", timedelta(seconds=30))
+    def acquire(store: Coordination, name: str) -> bool:
+        return bool(store.acquire(name, "me", timedelta(seconds=30)))
 
-    return open_coordination(url, folder), claim
+    return open_coordination(url, folder), acquire
 
 
 def _results(url: str, folder: Path) -> tuple[Any, Callable[[Any, str], object]]:
@@ -122,7 +122,7 @@ def test_refused_connection_is_reported_in_one_line(tmp_path: Path) -> None:
     ):
         for use in (
             lambda: records.count(LetterFilter()),
-            lambda: store.claim("one", "me", timedelta(seconds=30)),
+            lambda: store.acquire("one", "me", timedelta(seconds=30)),
             outbox.stats,
         ):
             with pytest.raises(CeleriacError, match="unavailable") as raised:
@@ -136,12 +136,12 @@ def test_stores_reconnect_after_their_sessions_are_terminated(database: Database
         closing(open_coordination(database.url)) as store,
     ):
         records.insert_letters([letter(FIRST)])
-        store.claim("one", "me", timedelta(seconds=30))
+        store.acquire("one", "me", timedelta(seconds=30))
         database.hang_up()
         assert records.count(LetterFilter()) == 1
         for _ in range(2):
             try:
-                assert store.claim("one", "me", timedelta(seconds=30))
+                assert store.acquire("one", "me", timedelta(seconds=30))
                 break
             except CoordinationUnavailable:
                 continue

@@ -45,7 +45,7 @@ app = celeriac.create_app(plan)
 app.send_task("shop.ship")
 app.backend.store_result("done", 1, "SUCCESS")
 assert app.AsyncResult("done").get(timeout=60) == 1
-assert open_coordination(plan.coordination).claim("key", "me", timedelta(minutes=1))
+assert open_coordination(plan.coordination).acquire("key", "me", timedelta(minutes=1))
 DeadLetterStore(plan.state).task_names()
 """
 
@@ -170,22 +170,22 @@ def test_writes_that_time_out_without_a_standby_leave_no_backends(
         broker = stack.enter_context(Connection(url, transport=TRANSPORT))
         channel = broker.default_channel
         message = channel.prepare_message("once", 0, "text/plain", "utf-8", {}, {})
-        store.claim("first", "me", MINUTE)
+        store.acquire("first", "me", MINUTE)
         channel.ensure_tables()
         require_standby(own_server, "missing")
         stack.callback(require_standby, own_server, "")
 
-        def claim_times_out() -> bool:
+        def lease_times_out() -> bool:
             try:
                 with deadline(0.3):
-                    return not store.claim(uuid4().hex, "me", MINUTE)
+                    return not store.acquire(uuid4().hex, "me", MINUTE)
             except CeleriacError:
                 return True
 
         # The server applies the setting a moment later.
-        eventually(claim_times_out)
+        eventually(lease_times_out)
         for _ in range(3):
-            assert claim_times_out()
+            assert lease_times_out()
             # A retry finds that the message is stored, but must not be confirmed without the standby.
             with pytest.raises(BrokerUnavailable), deadline(0.3):
                 channel.basic_publish(message, "", "jobs")

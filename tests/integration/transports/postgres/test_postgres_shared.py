@@ -62,7 +62,7 @@ def _use_results(url: str) -> None:
 
 def _use_coordination(url: str) -> None:
     store = open_coordination(url)
-    assert store.claim(f"claim {threading.get_ident()}", "me", timedelta(minutes=1))
+    assert store.acquire(f"claim {threading.get_ident()}", "me", timedelta(minutes=1))
     store.close()
 
 

@@ -69,9 +69,9 @@ def test_idle_connection_that_has_gone_silent_is_replaced(link: NetworkLink, mon
     monkeypatch.setattr(sql, "PING_TIMEOUT_S", 0.2)
     monkeypatch.setattr(postgres_pool, "_TRUSTED_S", 0)
     with closing(open_coordination(link.url)) as store:
-        assert store.claim("before", "me", MINUTE)
+        assert store.acquire("before", "me", MINUTE)
         link.forget()
-        assert store.claim("after", "me", MINUTE)
+        assert store.acquire("after", "me", MINUTE)
 
 
 def test_next_connection_releases_the_locks_of_a_silent_one(
@@ -168,7 +168,7 @@ def test_connecting_ends_at_the_callers_deadline(link: NetworkLink, time_budget)
         pytest.raises(CoordinationUnavailable, match="timeout"),
         deadline(0.2),
     ):
-        store.claim("key", "me", MINUTE)
+        store.acquire("key", "me", MINUTE)
     time_budget(time.monotonic() - started_at, 1)
 
 
@@ -255,11 +255,11 @@ def test_listener_gives_its_connection_to_a_store_that_was_refused(
     url = postgres_url.replace("postgres@", f"{name}@")
     subscribe(NotificationListener(parse_url(url)), NotificationChannel("queues"))
 
-    def claims(store: Any) -> bool:
+    def acquires(store: Any) -> bool:
         try:
-            return bool(store.claim("key", "me", MINUTE))
+            return bool(store.acquire("key", "me", MINUTE))
         except CoordinationUnavailable:
             return False
 
     with closing(open_coordination(url)) as store:
-        eventually(lambda: claims(store), every=0.1)
+        eventually(lambda: acquires(store), every=0.1)
