@@ -160,7 +160,7 @@ class PauseStep(bootsteps.StartStopStep):
             return
         if (
             time.monotonic() >= self._subscribed_at
-            and consumer.blueprint.steps.get(Control.name) in consumer.steps  # type: ignore[attr-defined]
+            and consumer.blueprint.steps.get(Control.name) in consumer.steps
         ):
             self._watcher.notified_until = time.monotonic() + 2 * _POLL_INTERVAL_S
         paused = self._paused_queues(consumer)
