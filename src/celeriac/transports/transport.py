@@ -274,7 +274,8 @@ class LeasingTransport(EventLoopTransport):
         return due, poll_s if due is None else min(max(due - self.clock.wall(), 0.0), poll_s)
 
     def _seconds_until_poll(self) -> float:
-        return min([self._next_fetch()[1], *(channel.seconds_until_poll for channel in self._fetching)])
+        _due, poll_s = self._next_fetch()
+        return min([poll_s, *(channel.seconds_until_poll for channel in self._fetching)])
 
     def _set_timer_for_next_fetch(self) -> bool:
         due, poll_s = self._next_fetch()

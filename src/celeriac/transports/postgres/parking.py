@@ -2,11 +2,11 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from celeriac.errors import BrokerError, CoordinationError
-from celeriac.events import emit
 from celeriac.system.deadlines import deadline, size_allowance_s, time_left_s
 from celeriac.transports.postgres.errors import unavailable_error
 from celeriac.transports.postgres.rows import EncodedMessage, SendRequest, to_json
@@ -26,13 +26,27 @@ SELECT coalesce(jsonb_agg(replace(key::text, '-', '')), '[]') FROM used
 """
 
 
+class Stored(NamedTuple):
+    """The reply of `celeriac_send`, and the messages that were queued and not parked."""
+
+    reply: bytes
+    queued: list[EncodedMessage]
+
+
+class NotStored(NamedTuple):
+    """A send that has certainly stored nothing. One that follows a timeout is not attempted, and has its error."""
+
+    error: CoordinationError | BrokerError
+    was_attempted: bool
+
+
 class GatedSender:
     """Stores messages in a transaction of the permit store, which shares the broker's database."""
 
     def __init__(self, database: BrokerDatabase) -> None:
         self._database = database
         self._skip_until = 0.0
-        self._last_timeout: Exception | None = None
+        self._last_timeout: CoordinationError | BrokerError | None = None
 
     def send(
         self,
@@ -41,7 +55,7 @@ class GatedSender:
         build: Callable[[Sequence[EncodedMessage]], SendRequest],
         earlier_receipt: str | None,
         may_be_full: bool,
-    ) -> tuple[bytes, list[EncodedMessage]] | None:
+    ) -> Stored | NotStored:
         """Queue or park all messages, or none.
 
         Args:
@@ -50,23 +64,15 @@ class GatedSender:
             earlier_receipt: The receipt of this send, if it has been attempted before.
             may_be_full: Whether the request checks a `max_length`, so that the commit must wait for its reply.
 
-        Returns:
-            The request's reply and the queued messages, or None if nothing was stored because of an error. The caller
-            must then queue all messages, and the workers apply their limits.
-
         Raises:
             BrokerUnavailable: If the commit was not confirmed.
-            CoordinationError: Instead of returning None, if a message must wait for its gate. So can `BrokerError`.
         """
-        can_wait = any(gate.can_wait for gate in gates.values())
-        if time.monotonic() < self._skip_until:
-            if can_wait and self._last_timeout is not None:
-                raise self._last_timeout.with_traceback(None)
-            return None
+        if self._last_timeout is not None and time.monotonic() < self._skip_until:
+            return NotStored(self._last_timeout.with_traceback(None), was_attempted=False)
         database = self._database
         if database.url.schema not in database.pool.broker_schemas:
             database.has_tables(create=True)
-        index, gate = next(iter(gates.items()))
+        gate = next(iter(gates.values()))
         # A stalled process can keep a limit locked, and the plain send then needs the rest of the time.
         timeout_s = (time_left_s(3 * database.options.socket_timeout) + size_allowance_s()) / 2
         ends_at = time.monotonic() + timeout_s
@@ -84,11 +90,8 @@ class GatedSender:
             if time.monotonic() >= ends_at:
                 self._skip_until = time.monotonic() + _SKIP_S
                 self._last_timeout = error
-            if can_wait:
-                raise
-            emit("flow", "limit.blind", task=batch[index][0].task, error=error.message)
-            return None
-        return read_reply(), queued
+            return NotStored(error, was_attempted=True)
+        return Stored(read_reply(), queued)
 
     def _reserve_or_park(
         self,
@@ -114,7 +117,7 @@ class GatedSender:
     ) -> dict[int, EncodedMessage]:
         """Use up the idempotency keys of the gated messages, and return by index all messages that are new."""
         messages = dict(enumerate(batch))
-        keyed = {index: batch[index][0] for index in gates if batch[index][0].once}
+        keyed = {index: batch[index].columns for index in gates if batch[index].columns.once}
         if keyed:
             lifetimes_s = to_json({columns.once: columns.once_s for columns in keyed.values()})
             read_unused = self._database.add_to_transaction(session, _USE_KEYS, lifetimes_s)
@@ -122,7 +125,9 @@ class GatedSender:
             for index, columns in keyed.items():
                 if columns.once in unused:
                     unused.remove(columns.once)
-                    messages[index] = (msgspec.structs.replace(columns, once=None), *batch[index][1:])
+                    messages[index] = batch[index]._replace(
+                        columns=msgspec.structs.replace(columns, once=None)
+                    )
                 else:
                     del messages[index]
         return messages

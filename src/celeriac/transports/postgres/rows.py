@@ -42,8 +42,14 @@ class MessageColumns(msgspec.Struct, omit_defaults=True, kw_only=True):
     once_s: int | None = None
 
 
-#: A message's columns, envelope and body.
-EncodedMessage = tuple[MessageColumns, bytes, bytes | None]
+class EncodedMessage(NamedTuple):
+    """A message for one queue, as `celeriac_send` takes it."""
+
+    columns: MessageColumns
+    envelope: bytes
+    body: bytes | None
+
+
 #: A statement that calls `celeriac_send`, and its two parameters.
 type SendRequest = tuple[str, str, bytes]
 
@@ -67,7 +73,7 @@ class UnackedMessageRef(NamedTuple):
 
 def encode_message_columns_and_content(
     message: KombuPayload, queue: str, now: float, copy: int = 0, keep_keys_s: int = wire.KEEP_KEYS_S
-) -> tuple[MessageColumns, bytes, bytes | None]:
+) -> EncodedMessage:
     """Return the columns, envelope and body of a kombu payload. `copy` numbers the queues that it is routed to."""
     if ATTEMPT in message["properties"]:
         properties = {name: value for name, value in message["properties"].items() if name != ATTEMPT}
@@ -90,7 +96,7 @@ def encode_message_columns_and_content(
     if row.once is not None:
         columns.once = receipt_of_key(wire.stored_key(row.once), copy)
         columns.once_s = wire.key_lifetime_s(row.once, keep_keys_s)
-    return columns, row.envelope, body
+    return EncodedMessage(columns, row.envelope, body)
 
 
 def receipt_of_key(key: str, copy: int = 0) -> str:

@@ -3,12 +3,13 @@
 import os
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
+from celeriac.events import emit
 from celeriac.system.deadlines import discount_own_work
 from celeriac.system.forks import ProcessLocal
 from celeriac.transports.deferred import (
@@ -21,7 +22,7 @@ from celeriac.transports.driver import GATE
 from celeriac.transports.message_rows import to_payload
 from celeriac.transports.payload import KombuPayload
 from celeriac.transports.postgres.pacing import BurstDetector
-from celeriac.transports.postgres.parking import GatedSender
+from celeriac.transports.postgres.parking import GatedSender, Stored
 from celeriac.transports.postgres.rows import (
     ATTEMPT,
     EncodedMessage,
@@ -137,8 +138,8 @@ class MessageWriter:
             or not (queue.isprintable() and len(queue) <= _MAX_DEFERRED_QUEUE_NAME)
         ):
             return False
-        columns, *_ = encoded = self._encode(message.message, queue, self._transport.clock.wall())
-        if columns.envelope_size + (columns.body_size or 0) > MAX_DEFERRED_BYTES:
+        encoded = self._encode(message.message, queue, self._transport.clock.wall())
+        if len(encoded.envelope) + len(encoded.body or b"") > MAX_DEFERRED_BYTES:
             return False
         self.follow_ups.get().add(encoded, backend)
         return True
@@ -151,7 +152,7 @@ class MessageWriter:
         else:
             attempt.along(*request)
         self._confirm(receipt, is_retry=attempt.is_retry)
-        self._transport.notify_queue_consumers({columns.queue for columns, _, _ in batch})
+        self._transport.notify_queue_consumers({item.columns.queue for item in batch})
 
     def insert_in_transaction(self, session: SharedTransaction, messages: Sequence[TaskMessage]) -> None:
         """Add accepted tasks to their queues in the caller's transaction, without a notification.
@@ -170,7 +171,7 @@ class MessageWriter:
     def _build_request(
         self, receipt: str, batch: Sequence[EncodedMessage], options: dict[str, object], *, is_retry: bool
     ) -> SendRequest:
-        messages = [columns for columns, _, _ in batch]
+        messages = [item.columns for item in batch]
         request = {
             "receipt": receipt,
             "confirmed": self._confirmed,
@@ -180,7 +181,7 @@ class MessageWriter:
         }
         is_delayed = any(columns.due is not None for columns in messages)
         query = (_WAIT_FOR_STANDBY if is_retry else "") + (_SEND_DELAYED if is_delayed else _SEND)
-        contents = b"".join(part or b"" for _, *content in batch for part in content)
+        contents = b"".join(part for item in batch for part in (item.envelope, item.body or b""))
         return self._transport.database.qualify(query), to_json(request), contents
 
     def _confirm(self, receipt: str, *, is_retry: bool) -> None:
@@ -211,7 +212,7 @@ class MessageWriter:
             routes.append({queue: next(row[3] for row in rows if row[1] == queue) for queue in queues})
         return routes
 
-    def _insert_messages(  # noqa: PLR0912, PLR0915 - every task is sent through it, so it avoids further calls
+    def _insert_messages(  # noqa: PLR0912 - every task is sent through it, so it avoids further calls
         self, outgoing: Sequence[OutgoingMessage], routes: Sequence[Route]
     ) -> set[str]:
         """Store the messages, and return the queues that have received any."""
@@ -230,10 +231,10 @@ class MessageWriter:
                 gates[len(batch)] = gate
                 payload = {**payload, "headers": gate.headers}
             for copy, queue in enumerate(route):
-                columns, envelope, body = self._encode(payload, queue, now, copy)
-                if columns.ttl_s is None:
-                    columns.ttl_s = route[queue]
-                batch.append((columns, envelope, body))
+                encoded = self._encode(payload, queue, now, copy)
+                if encoded.columns.ttl_s is None:
+                    encoded.columns.ttl_s = route[queue]
+                batch.append(encoded)
                 is_bounded = queue in bounds and bounds[queue].get("max_length")
                 if is_bounded and message.is_subject_to_max_length:
                     adds[queue] += 1
@@ -247,12 +248,9 @@ class MessageWriter:
             options["transient"] = True
         build = partial(self._build_request, receipt, options=options, is_retry=bool(earlier))
         try:
-            sent = None
             if gates:
                 earlier_receipt = receipt if earlier else None
-                sent = self._gated.send(batch, gates, build, earlier_receipt, bool(limits))
-            if sent:
-                encoded_reply, batch = sent
+                encoded_reply, batch = self._send_gated(batch, gates, build, earlier_receipt, bool(limits))
             else:
                 encoded_reply = self._transport.database.fetch_value_creating_tables(*build(batch))
         except BaseException:
@@ -260,8 +258,33 @@ class MessageWriter:
                 message.message["properties"][ATTEMPT] = attempt
             raise
         self._confirm(receipt, is_retry=bool(earlier))
+        self._check_lengths(encoded_reply, adds)
+        if earlier:
+            for message in outgoing:
+                message.message["properties"].pop(ATTEMPT, None)
+        return {item.columns.queue for item in batch}
 
-        reply = msgspec.json.decode(encoded_reply)
+    def _send_gated(
+        self,
+        batch: list[EncodedMessage],
+        gates: Mapping[int, TransactionGate],
+        build: Callable[[Sequence[EncodedMessage]], SendRequest],
+        earlier_receipt: str | None,
+        may_be_full: bool,
+    ) -> Stored:
+        """Apply the gates. If that fails and no message must wait for its gate, leave the limits to the workers."""
+        outcome = self._gated.send(batch, gates, build, earlier_receipt, may_be_full)
+        if isinstance(outcome, Stored):
+            return outcome
+        if any(gate.can_wait for gate in gates.values()):
+            raise outcome.error
+        if outcome.was_attempted:
+            emit("flow", "limit.blind", task=batch[min(gates)].columns.task, error=outcome.error.message)
+        return Stored(self._transport.database.fetch_value_creating_tables(*build(batch)), batch)
+
+    def _check_lengths(self, encoded_reply: bytes, adds: Counter[str]) -> None:
+        """Remember the lengths that a send has counted, and raise if it has found a queue full."""
+        reply, bounds = msgspec.json.decode(encoded_reply), self._transport.queue_bounds
         for queue, count in reply["lengths"].items():
             room = bounds[queue]["max_length"] - count["length"] - adds[queue]
             self._counts[queue] = _BoundedQueueCount(time.monotonic(), int(room * _UNCOUNTED_SHARE), count)
@@ -270,10 +293,6 @@ class MessageWriter:
             if bounds[queue].get("when_full", "block") == "block":
                 raise BlockingQueueFull(full)
             raise full
-        if earlier:
-            for message in outgoing:
-                message.message["properties"].pop(ATTEMPT, None)
-        return {columns.queue for columns, _, _ in batch}
 
     def _queue_length_limits_to_check(self, adds: Counter[str]) -> dict[str, dict[str, object]]:
         limits = {}

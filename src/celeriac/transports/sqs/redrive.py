@@ -29,26 +29,26 @@ class QueueAttributeCache:
 
     def __init__(self, clients: ClientCache) -> None:
         self._clients = clients
-        self._known: dict[str, tuple[float, QueueAttributes]] = {}
+        self._known: dict[str, QueueAttributes] = {}
+        self._read_at: dict[str, float] = {}
 
     def read(self, url: str) -> QueueAttributes:
         """Return a queue's attributes. botocore's errors propagate."""
-        known = self._known.get(url)
-        if known is None or time.monotonic() - known[0] > _CACHE_S:
+        if url not in self._read_at or time.monotonic() - self._read_at[url] > _CACHE_S:
             found = self._clients.quick(url).get_queue_attributes(
                 QueueUrl=url, AttributeNames=["MessageRetentionPeriod", "RedrivePolicy"]
             )["Attributes"]
             policy = found.get("RedrivePolicy")
             max_receives = int(json.loads(policy).get("maxReceiveCount", 10)) if policy else None
-            attributes = QueueAttributes(int(found["MessageRetentionPeriod"]), max_receives)
-            known = self._known[url] = time.monotonic(), attributes
-        return known[1]
+            self._known[url] = QueueAttributes(int(found["MessageRetentionPeriod"]), max_receives)
+            self._read_at[url] = time.monotonic()
+        return self._known[url]
 
     def max_receives(self, url: str) -> int | None:
         """Return a queue's `maxReceiveCount`, or None if it has none or SQS has never told it."""
         with suppress(*FAILURES):
             self.read(url)
-        return self._known[url][1].max_receives if url in self._known else None
+        return self._known[url].max_receives if url in self._known else None
 
 
 class SqsMessage(TypedDict):
