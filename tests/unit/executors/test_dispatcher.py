@@ -11,7 +11,7 @@ from kombu.utils.limits import TokenBucket
 from celeriac.executors.processes.dispatcher import STALLED_S, Dispatcher
 from celeriac.executors.processes.message_copy import restore_message
 from celeriac.executors.processes.rate_limits import SharedRateLimitFile
-from celeriac.executors.processes.task_socket import Claims, Report
+from celeriac.executors.processes.task_socket import Report, TakenOffers
 from celeriac.system.polling import wait_until_readable
 from celeriac.system.waker import EventLoopWaker
 from celeriac.transports.sqlite.transport import Transport
@@ -26,7 +26,7 @@ def is_rung(waker):
 class Slot:
     def __init__(self, number, socket):
         self.number, self.socket, self.numbers = number, socket, {}
-        self.claims, self.bell, self.receipt = Claims(), EventLoopWaker(), EventLoopWaker()
+        self.taken, self.bell, self.receipt = TakenOffers(), EventLoopWaker(), EventLoopWaker()
         self.report(is_free=True)
 
     def report(self, **fields):
@@ -34,7 +34,7 @@ class Slot:
 
     def take(self):
         self.bell.clear()
-        number, content = self.socket.take(self.claims)
+        number, content = self.socket.take(self.taken)
         self.numbers[name := restore_message(content).payload] = number
         return name
 

@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac.executors.processes.task_socket import REPORT_SIZE, Claims, Report, TaskSocket
+from celeriac.executors.processes.task_socket import REPORT_SIZE, Report, TakenOffers, TaskSocket
 
 
 @pytest.fixture
@@ -18,46 +18,46 @@ def shared() -> Iterator[TaskSocket]:
 
 
 @pytest.fixture
-def claims() -> Iterator[Claims]:
-    with closing(Claims()) as made:
+def taken() -> Iterator[TakenOffers]:
+    with closing(TakenOffers()) as made:
         yield made
 
 
 @pytest.mark.parametrize("size", [1, 65_535, 65_536, 65_537, 5_000_000])
-def test_message_of_any_size_arrives_whole(shared, claims, size):
+def test_message_of_any_size_arrives_whole(shared, taken, size):
     content = os.urandom(size)
     assert shared.offer(7, content)
     assert shared.oldest_offer() == 7
-    assert shared.take(claims) == (7, content)
-    assert shared.take(claims) is None
+    assert shared.take(taken) == (7, content)
+    assert shared.take(taken) is None
     assert shared.oldest_offer() is None
 
 
-def test_full_socket_refuses_offers_and_keeps_the_others_in_order(shared, claims):
+def test_full_socket_refuses_offers_and_keeps_the_others_in_order(shared, taken):
     accepted = next(number for number in range(1, 100_000) if not shared.offer(number, b"x" * 2000)) - 1
-    assert shared.take(claims) == (1, b"x" * 2000)
+    assert shared.take(taken) == (1, b"x" * 2000)
     assert shared.withdraw_offers() == list(range(2, accepted + 1))
-    assert shared.take(claims) is None
+    assert shared.take(taken) is None
 
 
-def test_parent_knows_the_messages_of_a_killed_slot(shared, claims):
+def test_parent_knows_the_messages_of_a_killed_slot(shared, taken):
     for number in range(1, 6):
         shared.offer(number, b"x" * 30_000 * number)
     if not (pid := os.fork()):
         try:
-            shared.take(claims), shared.take(claims)
+            shared.take(taken), shared.take(taken)
             shared.report(Report(1, acked=[1]))
-            claims.release([1])
-            shared.take(claims)
+            taken.release([1])
+            shared.take(taken)
             # It dies before it has seen the fourth message.
-            claims.keep = lambda: os.kill(os.getpid(), signal.SIGKILL)
-            shared.take(claims)
+            taken.keep = lambda: os.kill(os.getpid(), signal.SIGKILL)
+            shared.take(taken)
         finally:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
     assert list(shared.read_reports()) == [Report(1, acked=[1])]
-    assert sorted(claims.take_all()) == [2, 3, 4]
-    assert claims.take_all() == {}
+    assert sorted(taken.take_all()) == [2, 3, 4]
+    assert taken.take_all() == {}
     assert shared.withdraw_offers() == [5]
 
 

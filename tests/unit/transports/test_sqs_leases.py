@@ -74,7 +74,7 @@ def leases(client: Client) -> Iterator[MakeLeases]:
         yield make
 
 
-def test_capacity_is_the_limit_minus_held_and_claimed_messages(client: Client, leases: MakeLeases) -> None:
+def test_capacity_is_the_limit_minus_held_and_reserved_messages(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=4)
     held.start_renewing(JOBS, ["a"])
     assert held.free_prefetch_capacity() == 3
@@ -92,12 +92,12 @@ def test_sqs_gives_ten_at_most_however_many_may_be_held(client: Client, leases: 
 def test_settling_a_message_wakes_a_waiting_receiver(client: Client, leases: MakeLeases) -> None:
     held = leases(limit=1)
     held.start_renewing(JOBS, ["a"])
-    claimed: list[int] = []
-    waiting = threading.Thread(target=lambda: claimed.append(held.reserve_capacity(60)))
+    reserved: list[int] = []
+    waiting = threading.Thread(target=lambda: reserved.append(held.reserve_capacity(60)))
     waiting.start()
     held.delete_message(JOBS, "a")
     waiting.join(60)
-    assert claimed == [1]
+    assert reserved == [1]
 
 
 def test_leases_are_renewed_ten_at_a_time_and_each_queue_by_itself(

@@ -135,7 +135,7 @@ def build_slot_consumer_class(base: Any) -> type:
             return on_task_received
 
         def start_held_message(self, handle: Callable[[Message], None], message: Message) -> None:
-            message.channel.handle_claimed(message.delivery_tag, super().start_held_message, handle, message)
+            message.channel.handle_taken(message.delivery_tag, super().start_held_message, handle, message)
             self.timer.run_due_tasks()
 
         def bucket_for_task(self, type: BoundTask) -> TokenBucket | None:  # noqa: A002 - Celery's name

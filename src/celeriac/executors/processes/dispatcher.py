@@ -183,7 +183,7 @@ class Dispatcher:
     def _sort(self) -> None:
         self._is_unsorted = False
         self._offers.rearrange(sort_by_urgency)
-        urgencies = (item.message.channel.urgency(item.message) for item in self._offers.unclaimed())
+        urgencies = (item.message.channel.urgency(item.message) for item in self._offers.untaken())
         self._lowest_urgency = min(urgencies, default=math.inf)
 
     def _release_limited(self) -> None:
@@ -204,18 +204,18 @@ class Dispatcher:
         """Return the messages that are not due yet."""
         return [delivery.message for delivery in self._scheduled.values()]
 
-    def unclaimed_messages(self) -> list[Message]:
+    def untaken_messages(self) -> list[Message]:
         """Return the due messages that no slot has taken yet, oldest first."""
-        return [delivery.message for delivery in chain(self._offers.unclaimed(), self._limited)]
+        return [delivery.message for delivery in chain(self._offers.untaken(), self._limited)]
 
     def count_waiting_for_slot(self) -> int:
         """Return the number of messages that a new slot could start at once."""
-        return len(self._offers.unclaimed())
+        return len(self._offers.untaken())
 
     @property
     def needs_maintenance(self) -> bool:
         """Whether messages are waiting, so that `maintain` must be called soon."""
-        return bool(self._limited or ISOLATION_LOCK.flag[0] or self._offers.unclaimed())
+        return bool(self._limited or ISOLATION_LOCK.flag[0] or self._offers.untaken())
 
     def lease_status(self, number: int) -> LeaseStatus:
         """Return whether the worker still holds the message of an offer. Any thread may call this."""
@@ -298,15 +298,15 @@ class Dispatcher:
             acks_finished: Whether this process has taken over the writes in the slot's journal.
         """
         self.read_reports()
-        claims = slot.claims.take_all()
+        taken = slot.taken.take_all()
         if acks_finished:
-            self._apply(Report(slot.number, acked=[number for number in claims if claims[number]]))
+            self._apply(Report(slot.number, acked=[number for number in taken if taken[number]]))
         for by_slot in (self._slot_prefetch_counts, self._consuming, self._offers.free):
             by_slot.pop(slot.number, None)
         self._offers.slot_count = len(self._consuming)
         self._offers.wake_other_slots()
         messages = {}
-        for number in sorted(claims):
+        for number in sorted(taken):
             if (delivery := self._offers.offered.pop(number, None)) is not None:
                 message = delivery.message
                 # `finish` marks it again if its task has caused the exit.
@@ -333,7 +333,7 @@ class Dispatcher:
         if self._limited:
             # The limit may have changed.
             self._release_limited()
-        waiting = self._offers.unclaimed()
+        waiting = self._offers.untaken()
         if waiting and now - waiting[0].received_at > _UNANSWERED_S:
             self._offers.wake_other_slots()
         waiting = [delivery for delivery in waiting if delivery.is_held]

@@ -97,7 +97,7 @@ class OfferQueue:
         for delivery in islice(self.offered.values(), self.slot_count):
             _mark_running(delivery)
 
-    def unclaimed(self) -> list[FetchedMessage]:
+    def untaken(self) -> list[FetchedMessage]:
         """Return the messages that no slot has taken, in order."""
         oldest = self.offered and self.socket.oldest_offer()
         in_socket = [item for number, item in self.offered.items() if number >= oldest] if oldest else []
@@ -106,7 +106,7 @@ class OfferQueue:
     def rearrange(
         self, arrange: Callable[[list[FetchedMessage]], list[FetchedMessage]], returned: Sequence[int] = ()
     ) -> None:
-        """Replace the unclaimed messages with what `arrange` makes of them. The `returned` ones go first."""
+        """Replace the untaken messages with what `arrange` makes of them. The `returned` ones go first."""
         withdrawn = [self.offered.pop(number) for number in (*returned, *self.socket.withdraw_offers())]
         for delivery in withdrawn:
             if delivery.is_marked:

@@ -42,7 +42,7 @@ class Field(IntEnum):
     #: The number of queries that the process has answered.
     ANSWERS = _FIELDS_AT + 56
     #: The offer that the process is handling, from before it is decoded.
-    CLAIMED = _FIELDS_AT + 64
+    TAKEN = _FIELDS_AT + 64
 
 
 _COUNTS_AT = max(Field) + _NUMBER.size

@@ -1,7 +1,7 @@
 """The socket through which a parent offers messages to its slots, and the slots report what became of them.
 
 All slots read one end of a datagram socket, so the kernel gives each message to exactly one slot, and only to a free
-one. A message is identified by the number of its offer. The kernel writes that number into the slot's `Claims`,
+one. A message is identified by the number of its offer. The kernel writes that number into the slot's `TakenOffers`,
 so the parent knows who has the message even if the slot is killed immediately.
 
 A slot that finds the socket empty reports that it is free, and sleeps until the parent wakes it. If the slots waited on
@@ -31,8 +31,8 @@ _BUFFER_BYTES = 1024 * 1024
 #: This many numbers fit into one datagram.
 REPORT_SIZE = 4096
 #: The highest prefetch count that AMQP allows.
-_MAX_CLAIMS = 65_535
-#: The bit of a claim that says that its task has finished.
+_MAX_TAKEN = 65_535
+#: The bit of a taken number that says that its task has finished.
 _FINISHED = 1 << 63
 
 
@@ -72,14 +72,14 @@ class Report(msgspec.Struct, omit_defaults=True):
 _REPORT_DECODER = msgspec.msgpack.Decoder(Report)
 
 
-class Claims:
+class TakenOffers:
     """The numbers of the offers that one slot has taken, in memory that the parent creates before forking.
 
     A released number stays until its cell is reused. That is harmless, because no two offers have the same number.
     """
 
     def __init__(self) -> None:
-        self._map = mmap.mmap(-1, _MAX_CLAIMS * _NUMBER.size)
+        self._map = mmap.mmap(-1, _MAX_TAKEN * _NUMBER.size)
         self._cells = memoryview(self._map).cast("Q")
         self._free: list[int] = []
         self._cell_of: dict[int, int] = {}
@@ -88,7 +88,7 @@ class Claims:
     def next_cell(self) -> memoryview | None:
         """Return the memory for the next number, or None if the slot can hold no more messages."""
         if not self._free:
-            if self._used == _MAX_CLAIMS:
+            if self._used == _MAX_TAKEN:
                 return None
             self._free.append(self._used)
             self._used += 1
@@ -174,9 +174,9 @@ class TaskSocket:
 
     # Methods for a slot.
 
-    def take(self, claims: Claims) -> tuple[int, bytes] | None:
+    def take(self, taken: TakenOffers) -> tuple[int, bytes] | None:
         """Return the number and content of the oldest offer, or None if there is none."""
-        if (cell := claims.next_cell()) is None:
+        if (cell := taken.next_cell()) is None:
             return None
         try:
             size, ancillary, _, _ = self.slot_end.recvmsg_into(
@@ -185,13 +185,13 @@ class TaskSocket:
         except BlockingIOError:
             return None
         if size > _NUMBER.size:
-            return claims.keep(), bytes(self._buffer[: size - _NUMBER.size])
+            return taken.keep(), bytes(self._buffer[: size - _NUMBER.size])
         if not ancillary:
             # The kernel has dropped the file. The parent recovers the message once this process has exited.
             raise SystemExit("a slot has too many open files to receive a message")
         with os.fdopen(struct.unpack("i", ancillary[0][2])[0], "rb") as file:
             file.seek(0)
-            return claims.keep(), file.read()
+            return taken.keep(), file.read()
 
     def report(self, report: Report, *, waits: bool = True) -> None:
         """Send a report. While the parent has many unread ones, either wait or drop it."""

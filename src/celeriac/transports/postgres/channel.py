@@ -16,7 +16,7 @@ from celeriac.transports.postgres.editing import MessageEditingChannel
 from celeriac.transports.postgres.rows import (
     UnackedMessageRef,
     encode_body,
-    message_ids_by_claim,
+    message_ids_by_fetch,
     to_json,
     to_postgres_array_literal,
 )
@@ -121,7 +121,7 @@ class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingC
 
     def remove_acked(self, acked: Sequence[UnackedMessageRef]) -> int:
         """Delete acknowledged messages, and return how many this consumer still held."""
-        query, request = "SELECT * FROM {schema}.celeriac_ack(%s)", to_json(message_ids_by_claim(acked))
+        query, request = "SELECT * FROM {schema}.celeriac_ack(%s)", to_json(message_ids_by_fetch(acked))
         return self.database.execute_creating_tables(query, (request,))[0][0]
 
     def adopt_follow_ups(self, entries: Sequence[UnsentFollowUp]) -> Callable[[], None]:
@@ -134,7 +134,7 @@ class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingC
         """Requeue the messages that are still held, and add `crashes` to their counts."""
         requeued = self.database.execute_creating_tables(
             "SELECT * FROM {schema}.celeriac_requeue(%s, %s, %s)",
-            (to_json(message_ids_by_claim(messages)), was_delivered, crashes),
+            (to_json(message_ids_by_fetch(messages)), was_delivered, crashes),
         )
         for held in messages:
             self.clear_started_mark(held)
@@ -146,7 +146,9 @@ class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingC
         rows = self.database.execute_creating_tables(
             _FIND_REQUEUED, (self.database.url.schema, *map(to_postgres_array_literal, columns))
         )
-        return {UnackedMessageRef(claim, number).tag: is_requeued for claim, number, is_requeued in rows}
+        return {
+            UnackedMessageRef(fetch_id, number).tag: is_requeued for fetch_id, number, is_requeued in rows
+        }
 
     def return_to_queue(self, messages: Sequence[UnackedMessageRef]) -> None:
         self.requeue(messages, was_delivered=True)
@@ -168,8 +170,8 @@ class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingC
             "size": len(envelope) + len(content or b""),
             "task_id": stored.task_id,
             "task": stored.task,
-            "held": to_json(message_ids_by_claim([held])),
-            "is_deleted": not held.claim,
+            "held": to_json(message_ids_by_fetch([held])),
+            "is_deleted": not held.fetch_id,
             "is_text": isinstance(body, str),
             "envelope": envelope,
             "body": content,
@@ -177,7 +179,7 @@ class Channel(LeasingChannel[FetchedMessage, UnackedMessageRef], MessageEditingC
         try:
             self.database.execute_creating_tables(_DEAD_LETTER, values)
         except BrokerUnavailable as error:
-            if not held.claim:
+            if not held.fetch_id:
                 raise
             # The message is requeued once the server is back, and the next consumer tries again.
             self.qos.append(None, held.tag)

@@ -1,4 +1,4 @@
-"""Claiming batches of messages."""
+"""Fetching batches of messages."""
 
 import time
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from celeriac.transports.postgres.restoring import move_restored_messages_to_fro
 from celeriac.transports.postgres.rows import (
     IS_EARLY,
     UnackedMessageRef,
-    message_ids_by_claim,
+    message_ids_by_fetch,
     to_json,
     to_stored_row,
 )
@@ -79,7 +79,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def payload_if_deliverable(self, item: FetchedMessage) -> KombuPayload | None:
         transport, (held, stored) = self._channel.connection, item
         payload = row_to_kombu_payload(stored, held.tag)
-        if held.claim and stored.redelivered:
+        if held.fetch_id and stored.redelivered:
             self._channel.needing_start_mark.add(held)
         is_early = payload.pop(IS_EARLY, False)
         if transport.takes_early:
@@ -93,7 +93,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         return item.stored.queue
 
     def _is_message_leased(self, item: FetchedMessage) -> bool:
-        return bool(item.held.claim)
+        return bool(item.held.fetch_id)
 
     def _requeue_messages(self, items: Sequence[FetchedMessage]) -> None:
         self._channel.requeue([item.held for item in items], was_delivered=False)
@@ -150,18 +150,18 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def fetch_messages_and_send_acks(
         self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
     ) -> list[FetchedMessage]:
-        """Send the buffered acknowledgements and claim messages, usually in one statement."""
+        """Send the buffered acknowledgements and fetch messages, usually in one statement."""
         fetched, backlog_due_from = self._fetch(acking, no_ack, capacity, no_ack_capacity)
         if backlog_due_from is None or not self._make_due_backlog_ready(no_ack + acking, backlog_due_from):
             return fetched
-        if not all(item.held.claim for item in fetched):
+        if not all(item.held.fetch_id for item in fetched):
             return fetched
         # The backlog may have contained more urgent messages than these.
         if fetched:
             try:
                 self._requeue_messages(fetched)
             except BaseException:
-                self._channel.lease.requeue_unconfirmed_claim(fetched[0].held.claim)
+                self._channel.lease.requeue_unconfirmed_fetch(fetched[0].held.fetch_id)
                 raise
         return self._fetch(acking, no_ack, capacity, no_ack_capacity)[0]
 
@@ -169,7 +169,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         self, acking: list[str], no_ack: list[str], capacity: int, no_ack_capacity: int
     ) -> tuple[list[FetchedMessage], float | None]:
         """Return a batch, and a lower bound on the due times of the due messages that are not ready yet, if any."""
-        channel, lease, claim = self._channel, self._channel.lease, random_bigint()
+        channel, lease, fetch_id = self._channel, self._channel.lease, random_bigint()
         queues = list(dict.fromkeys(no_ack + acking))
         if len(self._cursors) > _CURSORS_KEPT:
             self._cursors.clear()
@@ -182,7 +182,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             move_restored_messages_to_front(channel.database)
         request = {
             "consumer": lease.consumer,
-            "claim": claim,
+            "claim": fetch_id,
             "queues": queues,
             "no_ack": no_ack,
             "capacity": capacity,
@@ -194,7 +194,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
             "due_from": None if rescans_delayed else cursor.due_from,
         }
         if acked := channel.qos.take_buffered_acks():
-            request["acks"] = message_ids_by_claim(acked)
+            request["acks"] = message_ids_by_fetch(acked)
         started_at = time.monotonic()
         try:
             *rows, (*_, summary) = channel.database.execute_creating_tables(
@@ -203,7 +203,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
                 timeout_s=self._rescan_timeout_s if rescans_ready else 0.0,
             )
         except BaseException:
-            lease.requeue_unconfirmed_claim(claim)
+            lease.requeue_unconfirmed_fetch(fetch_id)
             channel.qos.rebuffer_acks(acked)
             channel.qos.has_unconfirmed_acks |= bool(acked)
             raise
@@ -222,7 +222,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
         if not rows and not summary["is_leased"]:
             lease.renew()
         fetched = [
-            FetchedMessage(UnackedMessageRef(0 if row[1] in no_ack else claim, row[0]), to_stored_row(row))
+            FetchedMessage(UnackedMessageRef(0 if row[1] in no_ack else fetch_id, row[0]), to_stored_row(row))
             for row in rows
         ]
         fetched = channel.queue_order.sort_into_delivery_order(fetched, self._queue_of_message, lambda _: 0)
@@ -232,7 +232,7 @@ class PostgresDeliverer(delivery.MessageDeliverer[FetchedMessage]):
     def _make_due_backlog_ready(self, queues: Sequence[str], due_from: float) -> int:
         """Make due messages ready, so that an urgent one does not wait for earlier ones. Return their number."""
         ends_at, remaining, total = time.monotonic() + _DUE_BACKLOG_S, list(queues), 0
-        # The caller has claimed messages to deliver. The next fetch continues this, and reports a failure.
+        # The caller has fetched messages to deliver. The next fetch continues this, and reports a failure.
         with suppress(BrokerError):
             while remaining and time.monotonic() < ends_at:
                 queue = remaining.pop(0)

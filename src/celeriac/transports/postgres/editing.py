@@ -125,7 +125,7 @@ class MessageEditingChannel(PublishingChannel):
         )
 
     def mark_reserved_tasks_revoked(self, queues: Sequence[str], ids: Collection[str]) -> None:
-        """Mark claimed tasks as revoked, so that they do not run again if their worker dies."""
+        """Mark fetched tasks as revoked, so that they do not run again if their worker dies."""
         condition = "m.owner IS NOT NULL AND m.queue = ANY(%s) AND m.task_id = ANY(%s)"
         task_ids = list(map(escape_text_for_postgres, ids))
         for message in self._read_unrevoked_messages(condition, list(queues), task_ids):

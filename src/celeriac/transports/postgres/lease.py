@@ -19,7 +19,7 @@ lazy from celeriac.transports.postgres.transport import Transport
 #: Sweeps become slower while an old snapshot prevents vacuum. They then take at most this share of the time.
 _SWEEP_EVERY_S, _SWEEP_SHARE = 20.0, 0.01
 #: The number of renewals that look for the messages of a failed fetch. The server may commit it long after the failure.
-_LOST_CLAIM_CHECKS = 600
+_LOST_FETCH_CHECKS = 600
 _REGISTER = f"""
 WITH ended AS (
     DELETE FROM {{schema}}.celeriac_bindings WHERE ctid = ANY(ARRAY(
@@ -60,8 +60,8 @@ class Lease(lease.Lease):
         )
         self._queues: dict[str, None] = {}
         self._stored_queues: list[str] = []
-        #: The number of each failed fetch's last check, and its claim.
-        self._lost_claims: deque[tuple[int, int]] = deque()
+        #: The number of each failed fetch's last check, and its id.
+        self._lost_fetches: deque[tuple[int, int]] = deque()
         self._renewals = 0
         # Measure from before the request, so that a slow reply cannot extend the lease.
         self._renewed_at = time.monotonic()
@@ -133,9 +133,9 @@ class Lease(lease.Lease):
             if queue is None or any(needs_wake):
                 self.waker.wake()
 
-    def requeue_unconfirmed_claim(self, claim: int) -> None:
+    def requeue_unconfirmed_fetch(self, fetch_id: int) -> None:
         """Remember a failed fetch that the server may have committed, so that later renewals requeue its messages."""
-        self._lost_claims.append((self._renewals + _LOST_CLAIM_CHECKS, claim))
+        self._lost_fetches.append((self._renewals + _LOST_FETCH_CHECKS, fetch_id))
 
     def renew(self) -> None:
         """Renew the lease, or register under a new consumer id if it has already expired and been removed."""
@@ -144,7 +144,7 @@ class Lease(lease.Lease):
             running = [
                 held.id for channel in list(self._transport.channels) for held in tuple(channel.started)
             ]
-            lost = [claim for _, claim in tuple(self._lost_claims)]
+            lost = [fetch_id for _, fetch_id in tuple(self._lost_fetches)]
             try:
                 is_renewed = self._renewer.renew(self.consumer, sorted(running)[:1000], lost)
                 if not is_renewed:
@@ -157,8 +157,8 @@ class Lease(lease.Lease):
                 self._transport.notifier.unsubscribe(self._wake_channels_for_queue)
                 raise
             self._renewals += 1
-            while self._lost_claims and self._lost_claims[0][0] < self._renewals:
-                self._lost_claims.popleft()
+            while self._lost_fetches and self._lost_fetches[0][0] < self._renewals:
+                self._lost_fetches.popleft()
             self._renewed_at, self._reports_tasks = requested_at, bool(running)
             was_failing, self.is_failing = self.is_failing, False
             if was_failing and self._queues:

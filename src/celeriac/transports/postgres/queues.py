@@ -204,7 +204,7 @@ class PublishingChannel(SqlChannel):
             )
             last = rows[0][0] if rows else 0
             purged += last
-            # Workers may have claimed a few of the selected messages meanwhile.
+            # Workers may have fetched a few of the selected messages meanwhile.
             if last < _PURGE_BATCH_SIZE / 2:
                 return purged
 

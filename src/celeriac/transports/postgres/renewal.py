@@ -57,12 +57,12 @@ class LeaseRenewer:
         """Whether the next renewal looks for expired leases."""
         return time.monotonic() >= self._survey_at
 
-    def renew(self, consumer: int, running: Sequence[int] = (), lost_claims: Sequence[int] = ()) -> bool:
+    def renew(self, consumer: int, running: Sequence[int] = (), lost_fetches: Sequence[int] = ()) -> bool:
         """Renew the lease, or return False if it has been reaped.
 
         Args:
             running: The ids of the messages whose tasks have started.
-            lost_claims: The fetches whose replies never arrived. Their messages are requeued.
+            lost_fetches: The fetches whose replies never arrived. Their messages are requeued.
         """
         execute, ids = self._database.execute_creating_tables, to_postgres_array_literal(running)
         # A longer gap may have been an outage, for which `celeriac_renew` extends the other leases.
@@ -77,8 +77,8 @@ class LeaseRenewer:
             self.is_first = bool(reply["sweeps"])
             rows = execute(_LOCATE, (consumer,))
         self._address = rows[0][0] if rows else None
-        if lost_claims:
-            requeued = execute(_REQUEUE_LOST, (consumer, to_postgres_array_literal(lost_claims)))
+        if lost_fetches:
+            requeued = execute(_REQUEUE_LOST, (consumer, to_postgres_array_literal(lost_fetches)))
             self._transport.notify_queue_consumers(queue for (queue,) in requeued)
         return bool(rows)
 

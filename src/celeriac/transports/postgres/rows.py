@@ -55,20 +55,20 @@ type SendRequest = tuple[str, str, bytes]
 
 
 class UnackedMessageRef(NamedTuple):
-    """A reference to a fetched message. `claim` is the id of the fetch, or 0 if no acknowledgement is needed."""
+    """A reference to a fetched message. `fetch_id` is the column `claim`, or 0 if no acknowledgement is needed."""
 
-    claim: int
+    fetch_id: int
     id: int
 
     @property
     def tag(self) -> str:
         """The delivery tag."""
-        return f"{self.claim}-{self.id}"
+        return f"{self.fetch_id}-{self.id}"
 
     @classmethod
     def from_tag(cls, tag: str) -> UnackedMessageRef:
-        claim, number = tag.split("-")
-        return cls(int(claim), int(number))
+        fetch_id, number = tag.split("-")
+        return cls(int(fetch_id), int(number))
 
 
 def encode_message_columns_and_content(
@@ -145,12 +145,12 @@ def hash_to_uuid(name: str) -> str:
     return hashlib.blake2b(name.encode("utf-8", "surrogatepass"), digest_size=16).hexdigest()
 
 
-def message_ids_by_claim(messages: Iterable[UnackedMessageRef]) -> dict[int, str]:
-    """Return the message ids of each claim as an array literal, for `celeriac_ack` and `celeriac_requeue`."""
+def message_ids_by_fetch(messages: Iterable[UnackedMessageRef]) -> dict[int, str]:
+    """Return the message ids of each fetch as an array literal, for `celeriac_ack` and `celeriac_requeue`."""
     ids: defaultdict[int, list[int]] = defaultdict(list)
-    for claim, number in messages:
-        ids[claim].append(number)
-    return {claim: to_postgres_array_literal(numbers) for claim, numbers in ids.items()}
+    for fetch_id, number in messages:
+        ids[fetch_id].append(number)
+    return {fetch_id: to_postgres_array_literal(numbers) for fetch_id, numbers in ids.items()}
 
 
 def to_postgres_array_literal(numbers: Iterable[int]) -> str:

@@ -54,7 +54,7 @@ def schema_sql(url: PostgresUrl) -> str:
 
 
 def build_backlog_count_query(schema: str, queues: Iterable[str]) -> str:
-    """Return a query without parameters that counts the ready, due and claimed messages of some queues."""
+    """Return a query without parameters that counts the ready, due and fetched messages of some queues."""
     names = ", ".join("E'" + name.replace("\\", "\\\\").replace("'", "''") + "'" for name in queues)
     return (
         f'SELECT count(*) FROM "{schema}".celeriac_messages'

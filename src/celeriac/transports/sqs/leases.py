@@ -80,17 +80,17 @@ class VisibilityTimeoutRenewer:
         """
         with self._changed:
             self._changed.wait_for(lambda: self._is_closed or self._free_prefetch_capacity(), timeout_s)
-            claimed = 0 if self._is_closed else self._free_prefetch_capacity()
-            self._reserved_capacity += claimed
-            return claimed
+            reserved = 0 if self._is_closed else self._free_prefetch_capacity()
+            self._reserved_capacity += reserved
+            return reserved
 
-    def release_capacity(self, claimed: int) -> None:
+    def release_capacity(self, reserved: int) -> None:
         """Release capacity reserved by `reserve_capacity`.
 
         Call this after passing the received messages to `start_renewing`.
         """
         with self._changed:
-            self._reserved_capacity -= claimed
+            self._reserved_capacity -= reserved
             self._changed.notify_all()
 
     def notify_prefetch_limit_changed(self) -> None:

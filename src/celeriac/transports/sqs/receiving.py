@@ -136,25 +136,25 @@ class QueuePollingThread:
         else:
             url, messages = self._poll(free, wait_s)
             if messages:
-                claimed = leases.reserve_capacity(0)
-                self._accept_messages(leases, url, messages, claimed)
+                reserved = leases.reserve_capacity(0)
+                self._accept_messages(leases, url, messages, reserved)
         if not messages and not self._wait_s:
             self._stopping.wait(self._idle_pause_s)
 
     def _poll_with_reservation(self, leases: VisibilityTimeoutRenewer) -> None:
-        claimed = leases.reserve_capacity(_CAPACITY_WAIT_S)
-        if not claimed:
+        reserved = leases.reserve_capacity(_CAPACITY_WAIT_S)
+        if not reserved:
             # A full worker cannot poll, possibly for hours. Only a refusal is likely to outlast that.
             self._is_starting = False
             if self._error is not None and is_transient_error(self._error):
                 self._error = None
             return
         try:
-            url, messages = ("", []) if self._stopping.is_set() else self._poll(claimed, 0)
+            url, messages = ("", []) if self._stopping.is_set() else self._poll(reserved, 0)
         except BaseException:
-            leases.release_capacity(claimed)
+            leases.release_capacity(reserved)
             raise
-        self._accept_messages(leases, url, messages, claimed)
+        self._accept_messages(leases, url, messages, reserved)
 
     def _poll(self, count: int, wait_s: int) -> tuple[str, list[SqsMessage]]:
         self._overdue_at = time.monotonic() + wait_s + _OVERDUE_S
@@ -171,20 +171,20 @@ class QueuePollingThread:
         return url, messages
 
     def _accept_messages(
-        self, leases: VisibilityTimeoutRenewer, url: str, messages: list[SqsMessage], claimed: int
+        self, leases: VisibilityTimeoutRenewer, url: str, messages: list[SqsMessage], reserved: int
     ) -> None:
-        """Pass up to `claimed` messages to the channel, give back the rest, and release the reservation."""
+        """Pass up to `reserved` messages to the channel, give back the rest, and release the reservation."""
         try:
             if self._stopping.is_set():
                 accepted = []
-            elif len(messages) > claimed and self._may_exceed_limit(url):
+            elif len(messages) > reserved and self._may_exceed_limit(url):
                 accepted = messages
             else:
-                accepted = messages[:claimed]
+                accepted = messages[:reserved]
             if accepted:
                 leases.start_renewing(url, (message["ReceiptHandle"] for message in accepted))
         finally:
-            leases.release_capacity(claimed)
+            leases.release_capacity(reserved)
         failure: Exception | None = None
         for message in accepted:
             try:

@@ -1,5 +1,5 @@
 -- Increase a chord's expected size by one. Repeating the call after a lost reply has no effect.
--- KEYS: 1 the number of added tasks (.t), 2 a marker for this task, 3 the claim on the body (.c), 4 the index of
+-- KEYS: 1 the number of added tasks (.t), 2 a marker for this task, 3 the lock on the body (.c), 4 the index of
 --   deadlines.
 -- ARGV: 1 the TTL of the number in ms, 2 the TTL of the marker in ms.
 do -- lets the script run when memory is full; see write.lua

@@ -1,21 +1,21 @@
 -- Record the outcome of one header task of a chord, in the keys that stock Celery uses.
 -- KEYS: 1 outcomes (.j), 2 the number of added tasks (.t), 3 the original size (.s), 4 task names (.d, since Celery
---   5.7), 5 the claim on the body (.c, since 5.7), 6 the header's structure, 7 the task's result, 8 its run, 9 the
+--   5.7), 5 the lock on the body (.c, since 5.7), 6 the header's structure, 7 the task's result, 8 its run, 9 the
 --   chord in format 1, 10 the index of the size keys that were missing when an outcome arrived, 11 the index of
 --   deadlines.
 -- ARGV: 1 the task's name in the header, 2 its position, 3 the payload, 4 the task id as encoded in the payload, 5 "1"
 --   if outcomes are ordered, 6 the TTL of an unfinished chord in ms (0: until it fires), 7 the TTL in ms of keys that
---   stock workers may leave behind, 8 the TTL of a claim in ms, 9 "1" if the payload is the task's stored result, 10
+--   stock workers may leave behind, 8 the TTL of a lock in ms, 9 "1" if the payload is the task's stored result, 10
 --   the run's line, 11 to 13 its generation, retries and deliveries, 14 the offset of the task id in every payload (a
 --   return value may contain other ids).
 -- Returns "former" if the chord needs convert.lua, "recorded" if a stored success overrides this outcome, "wait",
 --   "fire" if this task is the last to finish, "refire" if every task had finished before, or "mend" if every task has
---   finished and the chord had failed (see claim.lua).
-local parts, names, claim, ordered = KEYS[1], KEYS[4], KEYS[5], ARGV[5] == '1'
+--   finished and the chord had failed (see lock_body.lua).
+local parts, names, lock, ordered = KEYS[1], KEYS[4], KEYS[5], ARGV[5] == '1'
 local count = ordered and 'ZCARD' or 'LLEN'
 redis.call('HDEL', KEYS[9], '') -- lets the script run when memory is full; see write.lua
-local claimed = redis.call('GET', claim)
-if claimed == 'done' then
+local holder = redis.call('GET', lock)
+if holder == 'done' then
   return 'wait'
 end
 local counts, is_added = true, false
@@ -102,11 +102,11 @@ elseif arrived < size then
   return 'wait'
 end
 redis.call('ZREM', KEYS[10], KEYS[3])
-if claimed == 'failed' then
+if holder == 'failed' then
   return 'mend'
-elseif claimed and claimed ~= 'celeriac:' .. ARGV[1] then
+elseif holder and holder ~= 'celeriac:' .. ARGV[1] then
   return 'wait'
 end
--- A redelivery of this task takes the claim again.
-redis.call('SET', claim, 'celeriac:' .. ARGV[1], 'PX', ARGV[8])
+-- A redelivery of this task takes the lock again.
+redis.call('SET', lock, 'celeriac:' .. ARGV[1], 'PX', ARGV[8])
 return is_added and arrived == size and 'fire' or 'refire'

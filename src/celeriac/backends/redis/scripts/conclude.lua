@@ -1,5 +1,5 @@
 -- Record how a chord ended.
--- KEYS: 1 the claim on the body (.c), 2 the header's structure, 3 the index of unfinished chords, 4 that of deadlines,
+-- KEYS: 1 the lock on the body (.c), 2 the header's structure, 3 the index of unfinished chords, 4 that of deadlines,
 --   then keys to delete.
 -- ARGV: 1 "done" or "failed", 2 the TTL in ms (0: no expiry), 3 the chord's id.
 redis.call('DEL', KEYS[1]) -- lets the script run when memory is full; see write.lua

@@ -1,5 +1,5 @@
 -- Move a chord from the two hashes of format 1 to the keys that stock Celery uses.
--- KEYS: 1 outcomes (.j), 2 the number of added tasks (.t), 3 the original size (.s), 4 task names (.d), 5 the claim on
+-- KEYS: 1 outcomes (.j), 2 the number of added tasks (.t), 3 the original size (.s), 4 task names (.d), 5 the lock on
 --   the body (.c), 6 the header's structure, 7 the old hash of the chord, 8 the old hash of its outcomes.
 -- ARGV: 1 "1" if outcomes are ordered, 2 the TTL in ms, then the name, position and payload of each old outcome.
 local size, added, state, header = unpack(redis.call('HMGET', KEYS[7], 'size', 'added', 'state', 'header'))

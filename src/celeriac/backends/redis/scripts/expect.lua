@@ -1,5 +1,5 @@
 -- Store the number of header tasks that a chord was sent with.
--- KEYS: 1 the size (.s), 2 the claim on the body (.c), 3 the sender's description of the chord, 4 the index of
+-- KEYS: 1 the size (.s), 2 the lock on the body (.c), 3 the sender's description of the chord, 4 the index of
 --   unfinished chords by send time, 5 the index of deadlines.
 -- ARGV: 1 the size, 2 the TTL in ms, 3 the chord's id, 4 the description or "", 5 the time in epoch ms.
 -- In Celery 5.5 and 5.6, a group that ends a chain in the header has the chord's id and later reports a smaller size.
