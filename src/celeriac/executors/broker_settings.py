@@ -6,7 +6,7 @@ from celery import bootsteps
 
 from celeriac.executors.time_limits import longest_hold_s
 from celeriac.runtime import runtime_of
-from celeriac.transports.server_settings import ServerSettingsTransport
+from celeriac.transports.driver import ServerSettingsTransport
 
 
 class BrokerSettingsStep(bootsteps.StartStopStep):

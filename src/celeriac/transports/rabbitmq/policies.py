@@ -6,14 +6,17 @@ and merges the policies itself, by RabbitMQ's rules.
 """
 
 from collections.abc import Collection, Iterator, Mapping
+from http.client import HTTPException
 from typing import Any, Literal, NamedTuple
 
+from celeriac.events import emit
 from celeriac.plan import Plan
 from celeriac.plan.model import rabbitmq_queue_type
 from celeriac.transports.rabbitmq import delay_queues, management
 from celeriac.transports.rabbitmq.management import Policy
 from celeriac.transports.readings import HarmfulPolicy
-from celeriac.transports.settings import BrokerSettings
+from celeriac.transports.settings import BrokerSettings, management_url_of
+from celeriac.units import format_names
 
 #: RabbitMQ ignores a whole policy for a queue whose type does not support one of its keys.
 _STREAM_KEYS = {"max-age", "stream-max-segment-size-bytes", "initial-cluster-size"}
@@ -26,6 +29,7 @@ _LOWEST_SAFE_DELIVERY_LIMIT = 11
 _LENGTH_KEYS = ("max-length", "max-length-bytes")
 _REJECT = "reject-publish"
 _EXCLUDE = "remove that key, or change the policy's pattern so that it excludes these queues"
+_MAX_NAMES = 4
 
 
 class PolicyValue(NamedTuple):
@@ -215,3 +219,29 @@ def _rejects_when_full(queue: QueueWithPolicies) -> bool:
         # It treats "reject-publish-dlx" as "drop-head".
         return (by_policy or by_argument) == _REJECT
     return (by_argument or by_policy) in (_REJECT, f"{_REJECT}-dlx")
+
+
+def warn_of_lossy_policies(plan: Plan, virtual_host: str, queues: Collection[str]) -> list[QueueWithPolicies]:
+    """Log each policy that can lose the tasks of some queues, and return the queues that have any policy."""
+    api = management_url_of(plan)
+    if api is None:
+        emit("broker", "rabbitmq.policies_unchecked")
+        return []
+    try:
+        with_policies = read_queues_with_policies(api, virtual_host, plan, queues)
+    except (OSError, HTTPException, ValueError) as error:
+        emit("broker", "rabbitmq.policies_unknown", error=error)
+        return []
+    for harm in find_harmful_policies(with_policies):
+        if harm.loses_tasks:
+            emit(
+                "broker",
+                "rabbitmq.lossy_policy",
+                policy=harm.policy,
+                key=harm.key,
+                value=harm.value,
+                effect=harm.effect,
+                queues=format_names(harm.queues, _MAX_NAMES),
+                fix=harm.fix,
+            )
+    return with_policies

@@ -1,16 +1,22 @@
 """Readings from RabbitMQ: its alarms, its policies and the user's permissions."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any
+
+from amqp import Channel
+from amqp.exceptions import AccessRefused, NotFound, PreconditionFailed
+lazy from kombu.connection import Connection
 
 from celeriac.plan import Plan
 from celeriac.transports.rabbitmq import delay_queues, management
-from celeriac.transports.rabbitmq.permissions import find_forbidden_queues_and_exchanges
 from celeriac.transports.rabbitmq.policies import find_harmful_policies, read_queues_with_policies
 from celeriac.transports.readings import HarmfulPolicy, RabbitMQAlarm
 from celeriac.transports.settings import BrokerSettings, management_url_of
 
 _BROKER_TIMEOUT_S = 5.0
+_INVALID_ARGUMENTS = {"x-message-ttl": -1}
+_UNUSED_KEY = "celeriac.permission-check"
 
 
 def read_rabbitmq_alarms(plan: Plan) -> list[RabbitMQAlarm]:
@@ -64,6 +70,34 @@ def forbidden_delay_queue_names(plan: Plan) -> list[str]:
     Errors from the broker client propagate.
     """
     with BrokerSettings.from_plan(plan).create_connection(_BROKER_TIMEOUT_S) as connection:
-        return find_forbidden_queues_and_exchanges(
+        return _find_forbidden_names(
             connection, delay_queues.sample_delay_queue_and_exchange_names(plan.queues)
         )
+
+
+def _find_forbidden_names(connection: Connection, names: Iterable[str]) -> list[str]:
+    """Return the names of queues or exchanges for which the user lacks the configure, write or read permission.
+
+    Only administrators can read permissions from the management API. Over AMQP, RabbitMQ checks them before a request's
+    other arguments, so a request that can have no effect still reveals whether it is allowed.
+    """
+    connection.ensure_connection(max_retries=0)
+    # Celeriac's channel would handle the refusals itself.
+    with Channel(connection.connection) as channel:
+        channel.open()
+        return [name for name in names if not _has_all_permissions_on(channel, name)]
+
+
+def _has_all_permissions_on(channel: Channel, name: str) -> bool:
+    requests: list[Callable[[], object]] = [
+        lambda: channel.queue_declare(name, durable=True, auto_delete=False, arguments=_INVALID_ARGUMENTS),
+        # Unbinding needs the write permission on the queue and the read permission on the exchange.
+        lambda: channel.queue_unbind(name, name, _UNUSED_KEY),
+    ]
+    try:
+        for request in requests:
+            with suppress(NotFound, PreconditionFailed):
+                request()
+    except AccessRefused:
+        return False
+    return True

@@ -39,8 +39,8 @@ from celeriac.transports.rabbitmq import consumer_timeout
 from celeriac.transports.rabbitmq.alarms import ALARMS
 from celeriac.transports.rabbitmq.channel import Channel
 from celeriac.transports.rabbitmq.delay_queues import configured_delay_queue_expiry_s
+from celeriac.transports.rabbitmq.policies import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.reconnecting import Reconnector, temporary_connection
-from celeriac.transports.rabbitmq.startup import warn_of_lossy_policies
 from celeriac.transports.rabbitmq.topology import TopologyManager
 from celeriac.transports.transport import MAX_LOOP_SLEEP_S, EventLoopTransport, Sources
 from celeriac.transports.unacked import ACK_BATCH_WINDOW_S, load_pre_ack_buffer
