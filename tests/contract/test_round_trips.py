@@ -17,9 +17,10 @@ from psycopg.pq import TransactionStatus
 import celeriac
 from applications.inline_shop import Shop
 from celeriac.connections.postgres_connection import PostgresConnection
-from celeriac.coordination import ABSENT, RateSpec, open_coordination
+from celeriac.coordination import ABSENT, Change, RateSpec, open_coordination
 from celeriac.coordination.permits import (
     ConcurrencyPermitRequest,
+    ParkedCopy,
     ParkedTaskTransfer,
     ParkTaskRequest,
     Reservation,
@@ -123,7 +124,7 @@ def test_a_limit_is_locked_for_at_most_one_round_trip(store, trips, is_fair):
     trips.expect(1, permits.confirm_released_tasks_published, [(second, LONG)])
     (third,) = trips.expect(1, permits.cancel_reservation, limit, second.ticket, None)
     assert [second.ticket, third.ticket] == [request.ticket for request in requests[1:3]]
-    assert trips.expect(1, permits.remove_parked_task, limit, requests[3].ticket)
+    trips.expect(1, store.commit, Change(drops=[ParkedCopy(limit, requests[3].ticket)]))
     transfer = ParkedTaskTransfer(limit, [requests[4].ticket], third._replace(limit=f"{limit}/out"))
     assert trips.expect(2, permits.transfer_parked_tasks, [transfer] * 2, LONG, locked=1) == [True, False]
     assert trips.expect(1, permits.release_next_parked_tasks, limit, 20)

@@ -329,8 +329,7 @@ def test_a_dependent_learns_of_a_failure_that_could_not_be_recorded_at_once(make
     shop = make_shop()
     first = shop.a.apply_async(("first",), {"fails": True}, ignore_result=True)
     dependent = shop.b.apply_async(("never",), after=[first])
-    record = "record_outcomes_and_release_dependents"
-    with failing(shop.flow.dependencies, record, OUTAGE, spared=range(2, 9999)):
+    with failing(shop.flow.dispatcher.waker, "end_awaited_tasks", OUTAGE, spared=range(2, 9999)):
         assert shop.work(dependent.ready) == ["first"]
     assert shop.take_dead_letters() == {first.id: "failed", dependent.id: "failed"}
 
