@@ -130,29 +130,37 @@ def _run_checks(
     ignored_queues: tuple[str, ...],
     ignored_tasks: tuple[str, ...],
 ) -> tuple[list[CeleriacError], ReleaseReport | None]:
-    problems = [*find_plan_and_app_problems(project, no_app), *find_deployment_warnings(project)]
-
-    def can_use_app() -> bool:
-        return not no_app and all(problem_severity(problem) == "warning" for problem in problems)
-
-    if can_use_app():
-        problems += find_fork_hazards(project.declared_plan, project.app())
-        problems += check_tasks_without_app(project.app(), project.declared_plan)
+    trial = _project_for_trials(project)
+    problems = [*_find_declared_problems(project, trial, no_app), *find_deployment_warnings(project)]
+    if no_app:
+        return problems, None
+    problems += _find_further_problems(trial, problems, _find_problems_of_workers)
     release = None
     if pending:
         release = _check_release(project, problems, ignored_queues, ignored_tasks)
         if release:
             problems += release.errors()
-            problems += _forecast_refusals(project.plan_with_reachable_broker(), problems)
-    elif can_use_app() and not project.declared_plan.brokers:
-        problems += _warn_of_former_stores(project.plan)
-        problems += _forecast_refusals(project.plan, problems)
-    if can_use_app():
-        # This comes last, because importing another app adds its shared tasks to the project's.
-        problems += _find_problems_of_pool_apps(project)
-    elif not no_app:
-        problems += _find_further_problems(project, problems, _find_problems_of_pool_apps)
+            forecast = forecast_from_servers(project.plan_with_reachable_broker())
+            problems += _omit_known(forecast, problems)
+    elif trial is project:  # The URLs of an invalid plan are not contacted.
+        problems += _find_further_problems(project, problems, _find_problems_of_servers)
+    problems += _find_further_problems(trial, problems, _find_problems_of_pool_apps)
     return problems, release
+
+
+def _project_for_trials(project: Project) -> Project:
+    """Return the project, or a copy if its plan is invalid. The command's own project must not keep such a plan."""
+    try:
+        _ = project.declared_plan
+    except PlanError:
+        return Project(project.plan_path, project.environment, project.app_path)
+    return project
+
+
+def _find_problems_of_workers(project: Project) -> list[PlanError]:
+    plan = project.declared_plan
+    app = project.app(with_tasks=True)
+    return [*find_fork_hazards(plan, app), *check_tasks_without_app(app, plan)]
 
 
 def _print_passed_check(project: Project, no_app: bool, pending: bool, *, warnings: int) -> None:
@@ -195,15 +203,12 @@ def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:
             yield PlanError(error.code, message, at=error.at, fix=error.fix, severity="warning")
 
 
-def _warn_of_former_stores(plan: Plan) -> list[PlanError]:
-    if not plan.state_folder.exists():
+def _find_problems_of_servers(project: Project) -> list[PlanError]:
+    if project.declared_plan.brokers:
         return []
-    return [store.as_error("warning") for store in StoreLocations(plan).find_former_stores()]
-
-
-def _forecast_refusals(plan: Plan, known: list[CeleriacError]) -> list[PlanError]:
-    reported = set(map(_identify_problem, known))
-    return [problem for problem in forecast_from_servers(plan) if _identify_problem(problem) not in reported]
+    plan = project.plan
+    former = StoreLocations(plan).find_former_stores() if plan.state_folder.exists() else []
+    return [*(store.as_error("warning") for store in former), *forecast_from_servers(plan)]
 
 
 def _check_release(
@@ -251,13 +256,17 @@ def problem_severity(problem: CeleriacError) -> str:
 
 def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacError]:
     """Return the problems of the plan and, unless `no_app` is set, of its app."""
+    return _find_declared_problems(project, _project_for_trials(project), no_app)
+
+
+def _find_declared_problems(project: Project, trial: Project, no_app: bool) -> list[CeleriacError]:
     try:
         plan = project.declared_plan
     except PlanError as error:
         errors: list[CeleriacError] = list(error.problems)
-        return (
-            errors if no_app else errors + _find_further_problems(project, errors, _find_problems_if_loadable)
-        )
+        if no_app:
+            return errors
+        return errors + _find_further_problems(trial, errors, _find_problems_if_loadable)
     if no_app:
         return [*check(plan, installed=True), *forecast_from_plan(plan, None)]
     return _find_problems_with_app(project)
@@ -266,27 +275,24 @@ def find_plan_and_app_problems(project: Project, no_app: bool) -> list[CeleriacE
 def _find_further_problems(
     project: Project, known: list[CeleriacError], find: Callable[[Project], Iterable[CeleriacError]]
 ) -> list[CeleriacError]:
-    """Return what `find` adds to the known errors of a project, so that one run lists everything that must change."""
-    # The command's own project must not keep an invalid plan.
-    trial = Project(project.plan_path, project.environment, project.app_path)
-    try:
-        with tolerating_conflicts():
-            problems = list(find(trial))
-    except Exception:  # The known errors can keep the app from loading.
-        return []
-    reported = set(map(_identify_problem, known))
-    return [problem for problem in problems if _identify_problem(problem) not in reported]
+    """Return what `find` adds to the known problems, so that one run lists everything that must change."""
+    if all(problem_severity(problem) == "warning" for problem in known):
+        return _omit_known(find(project), known)
+    # The known errors can keep the app from loading.
+    with suppress(Exception, SystemExit), tolerating_conflicts():
+        return _omit_known(find(project), known)
+    return []
+
+
+def _omit_known(problems: Iterable[CeleriacError], known: list[CeleriacError]) -> list[CeleriacError]:
+    reported = {(problem.code, problem.at) for problem in known}
+    return [problem for problem in problems if (problem.code, problem.at) not in reported]
 
 
 def _find_problems_if_loadable(project: Project) -> list[CeleriacError]:
     """Like `_find_problems_with_app`, but raise an error that keeps the app from loading."""
     project.app(with_tasks=True)
     return _find_problems_with_app(project)
-
-
-def _identify_problem(problem: CeleriacError) -> tuple[str, str | None]:
-    """Return what is equal if two checks have found the same problem."""
-    return problem.code, problem.at
 
 
 def _find_problems_with_app(project: Project) -> list[CeleriacError]:

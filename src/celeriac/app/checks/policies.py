@@ -28,7 +28,7 @@ from celeriac.plan.check import (
 from celeriac.plan.inheritance import MERGING_SETTINGS
 from celeriac.plan.report import raise_errors
 from celeriac.protocols import BoundTask
-from celeriac.runtime import find_runtime
+from celeriac.runtime import find_runtime, runtime_of
 from celeriac.security import message_guard_of
 from celeriac.tasks.declarations import statements_in_code
 from celeriac.tasks.policy import apply_policy
@@ -129,25 +129,32 @@ def _find_unencrypted_results(app: Celery, tasks: Mapping[str, BoundTask]) -> It
     encrypted = [name for name in tasks if guard is not None and guard.requires_encryption(name)]
     if not encrypted:
         return
-    for name in (*encrypted, *(name for name in tasks if policy_of(tasks[name]).encrypt is None)):
-        task = tasks[name]
-        if task.ignore_result and not task.store_errors_even_if_ignored:
-            continue
-        backend = _backend_class_of(app, task)
-        if not issubclass(backend, ResultBackend | DisabledBackend):
-            subject = f"{name} is encrypted"
-            if name not in encrypted:
-                subject += f" whenever it follows {encrypted[0]}"
-            yield PlanError(
-                "PLAN-981",
-                f"{subject}, but {backend.__module__}.{backend.__qualname__} would store its results and errors in "
-                "plain text.",
-                at=f"the policy of {name}",
-                fix="keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add "
-                "results = { ignore = true } to each encrypted task, and encrypt = false to those that never get "
-                "their data",
-            )
-            return
+    inheriting = [name for name in tasks if name not in encrypted and policy_of(tasks[name]).encrypt is None]
+    exposed = [name for name in (*encrypted, *inheriting) if _stores_plain_text(app, tasks[name])]
+    if not exposed:
+        return
+    environment = runtime_of(app).plan.environment
+    table = f"environments.{environment}.tasks" if environment else "tasks"
+    entries = [f'[{table}."{name}"]' for name in exposed if name in encrypted]
+    lines = [f"results = {{ ignore = true }} to {', '.join(entries)}"] if entries else []
+    if exposed[-1] in inheriting:
+        lines.append(f'encrypt = false to [{table}."*"] if no other task gets the data of an encrypted one')
+    first = exposed[0]
+    condition = "" if first in encrypted else f" whenever it follows {encrypted[0]}"
+    backend = _backend_class_of(app, tasks[first])
+    yield PlanError(
+        "PLAN-981",
+        f"{first} is encrypted{condition}, but {backend.__module__}.{backend.__qualname__} would store its results "
+        "and errors in plain text.",
+        at=f"the policy of {first}",
+        fix=f"keep results in Celeriac's backend for Redis, PostgreSQL or SQLite, or add {', and '.join(lines)}",
+    )
+
+
+def _stores_plain_text(app: Celery, task: BoundTask) -> bool:
+    if task.ignore_result and not task.store_errors_even_if_ignored:
+        return False
+    return not issubclass(_backend_class_of(app, task), ResultBackend | DisabledBackend)
 
 
 def _backend_class_of(app: Celery, task: BoundTask) -> type:
