@@ -198,7 +198,7 @@ def test_one_key_of_a_limit_can_be_overridden(open_calls):
 
 
 def test_the_sweeper_keeps_the_backlog_of_a_key_parked(open_calls, monkeypatch):
-    monkeypatch.setattr("celeriac.flow.permits.dispatcher.SHARED_RESERVATION", timedelta(milliseconds=1))
+    monkeypatch.setattr("celeriac.flow.permits.reserving.SHARED_RESERVATION", timedelta(milliseconds=1))
     calls = open_calls({"api": SharedLimit(concurrency=1, key="account")})
     calls.send("ax1 ax2 ax3")
     eventually(lambda: calls.flow.context.permits.limits_due_for_sweep(["shop/"], 1))

@@ -15,7 +15,7 @@ from celery import Celery
 import celeriac
 from celeriac.control.explaining.verdict import describe_unpublished_task
 from celeriac.errors import CoordinationUnavailable
-from celeriac.flow.permits.dispatcher import PermitDispatcher
+from celeriac.flow.permits.reserving import PermitReserver
 from celeriac.plan import Plan, Policy, Queue
 from celeriac.publish.draining import make_stored_message_sender
 from celeriac.publish.outbox import claims
@@ -212,7 +212,7 @@ def test_without_deduplication_an_ordered_row_is_deleted_before_the_next_is_sent
 def test_ordered_calls_stay_in_the_outbox_while_they_cannot_be_placed(ledger: Celery) -> None:
     outage = CoordinationUnavailable("COORD-006", "down")
     with closing(Outbox(ledger.celeriac.plan)) as outbox:
-        with patch.object(PermitDispatcher, "reserve_permits_and_route", side_effect=outage):
+        with patch.object(PermitReserver, "reserve_permits_and_route", side_effect=outage):
             assert drain_outbox(outbox, make_stored_message_sender(ledger)) == (1, True)
         assert lockable_rows(outbox) == [1, 2, 3]
 
