@@ -2,9 +2,10 @@
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing, contextmanager, nullcontext, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from itertools import product
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -18,6 +19,7 @@ from applications.shop import Shop
 from celeriac import CallError, Operator, Policy, Retry, Unique
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
+from celeriac.control.access.audit import read_audit_log
 from celeriac.control.actions.rescheduling import reschedule
 from celeriac.errors import CoordinationUnavailable
 from celeriac.message import TaskMessage
@@ -42,6 +44,7 @@ class Reason(NamedTuple):
     end: Callable[[Shop, str], object]
     states: tuple[str, ...]
     kinds: tuple[str, ...] = KINDS
+    options: Mapping[str, object] = frozendict()
 
 
 def waiting_letters(shop):
@@ -71,6 +74,14 @@ REASONS = {
     # This is all that `revoke` with a destination does, or one from an app without Celeriac.
     "worker's memory": Reason(
         lambda _, task_id: worker_state.revoked.add(task_id), ("queued", "scheduled", "suspended", "retrying")
+    ),
+    "Celery's purge": Reason(lambda shop, _: shop.app.control.purge(), ("queued", "scheduled", "retrying")),
+    # Work that has started no longer expires, and a child's workflow has started.
+    "expiry": Reason(
+        lambda *_: None,
+        UNSTARTED,
+        tuple(kind for kind in KINDS if kind != "child"),
+        {"expires": datetime(2020, 1, 1, tzinfo=UTC)},
     ),
     "discard": Reason(lambda shop, _: shop.letters.discard(waiting_letters(shop)), ("dead",)),
     "skip": Reason(
@@ -158,7 +169,7 @@ def settle(shop):
     shop.drain()
 
 
-def start_job(shop, state, kind, while_running=None, clean_up=None):
+def start_job(shop, state, kind, while_running=None, clean_up=None, **options):
     """Bring a call of the task "job" to a state, and return the task and the call's id."""
     clean_up = clean_up or (lambda: shop.note("cleaned"))
     policy = {
@@ -199,7 +210,7 @@ def start_job(shop, state, kind, while_running=None, clean_up=None):
     def follow():
         shop.note("next step")
 
-    signature = job.si("acme")
+    signature = job.si("acme").set(**options)
     if state == "scheduled":
         shop.flow.admission._refuse_delay = lambda _: None  # Release 0.8 accepts a delayed ordered call.
         signature.set(countdown=3600)
@@ -230,8 +241,8 @@ def start_job(shop, state, kind, while_running=None, clean_up=None):
 @pytest.mark.parametrize(("reason", "state", "kind"), CELLS)
 def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind):
     end = REASONS[reason].end
-    job, task_id = start_job(shop, state, kind, lambda task_id: end(shop, task_id))
-    if isinstance(shop, RabbitMQShop) and reason in ("filter", "purge"):
+    job, task_id = start_job(shop, state, kind, lambda task_id: end(shop, task_id), **REASONS[reason].options)
+    if isinstance(shop, RabbitMQShop) and reason in ("filter", "purge", "Celery's purge"):
         is_delayed = any(message.headers["id"] == task_id for message in shop.delayed)
         if is_delayed or (reason, state) == ("filter", "queued"):
             pytest.skip("RabbitMQ does not show this task")
@@ -246,7 +257,10 @@ def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind)
     assert shop.ran.count("cleaned") == (kind in CLEANUPS and state not in UNSTARTED)
     assert shop.ran.count("parent went on") == (kind == "child")
     is_discarded = state == "dead" and kind != "on_cancel"
-    assert shop.app.AsyncResult(task_id).state == ("FAILURE" if is_discarded else "REVOKED")
+    expected = "FAILURE" if is_discarded else "REVOKED"
+    if reason == "Celery's purge" and state in UNSTARTED and kind not in ("child", "ordered", "unique"):
+        expected = "PENDING"  # It holds nothing, so it is only deleted, as in Celery.
+    assert shop.app.AsyncResult(task_id).state == expected
     job.delay("acme", is_next=True)
     shop.drain()
     assert shop.ran[-1] == "next call"
@@ -281,6 +295,68 @@ def test_a_cancelled_workflow_ends_its_dead_member(shop, form, kind):
     settle(shop)
     assert shop.ran == ["cleaned"] * (kind == "on_cancel")
     assert [shop.letters.find(letter).task_id for letter in waiting_letters(shop)] == [bystander.id]
+
+
+@pytest.mark.parametrize("has_cleanup", [False, True])
+@pytest.mark.parametrize("reason", ["cancel", "filter", "discard"])
+@pytest.mark.parametrize("parent_has", ["fallen back", "collected the error", "finished the item"])
+def test_ending_a_parent_that_has_gone_on_discards_its_dead_child(shop, parent_has, reason, has_cleanup):
+    @shop.task
+    def send(text):
+        return int(text)
+
+    def notify(_=None):
+        celeriac.step("check", int)
+        with suppress(ValueError):
+            celeriac.call(
+                "send", send.s("not a number"), return_exceptions=parent_has == "collected the error"
+            )
+            return
+        celeriac.call("send", send.s("1"))
+
+    @shop.task
+    def job():
+        with celeriac.on_cancel("undo", shop.note, "cleaned") if has_cleanup else nullcontext():
+            celeriac.for_each("items", [0], notify) if parent_has == "finished the item" else notify()
+            celeriac.step("ship", int, "not a number") if reason == "discard" else celeriac.receive("never")
+
+    bystander = send.delay("not a number")
+    result = job.delay()
+    shop.drain()
+    letters = {shop.letters.find(letter).task_id: letter for letter in waiting_letters(shop)}
+    assert len(letters) == 2 + (reason == "discard")
+    if reason == "discard":
+        assert len(shop.letters.discard([letters[result.id]]).done) == 2
+    else:
+        REASONS[reason].end(shop, result.id)
+    settle(shop)
+    assert (waiting_letters(shop), shop.ran) == ([letters[bystander.id]], ["cleaned"] * has_cleanup)
+
+
+def test_discarding_a_parent_discards_the_descendants_that_have_failed_it(shop):
+    child = shop.task(lambda: int("not a number"))
+
+    @shop.task
+    def parent(signature):
+        celeriac.call("child", shop.app.signature(signature))
+
+    result = parent.delay(parent.si(child.si()))
+    shop.drain()
+    assert len(waiting_letters(shop)) == 3
+    assert len(shop.letters.discard(shop.letters.waiting_letter_ids_of_tasks([result.id])).done) == 3
+    assert waiting_letters(shop) == []
+
+
+@pytest.mark.parametrize(
+    ("reason", "state"),
+    [*product(["cancel", "filter", "purge"], ["queued", "suspended"]), ("cancel", "dead")],
+)
+def test_the_audit_log_names_the_tasks_that_were_ended(shop, reason, state):
+    if isinstance(shop, RabbitMQShop) and state == "queued" and reason != "purge":
+        pytest.skip("RabbitMQ does not show this task")
+    _, task_id = start_job(shop, state, "on_cancel" if state == "suspended" else "plain")
+    REASONS[reason].end(shop, task_id)
+    assert read_audit_log(shop.plan)[0].outcome.endswith("; tasks: job")
 
 
 def test_asking_again_keeps_the_dead_child_of_a_cleanup(shop):
@@ -340,13 +416,14 @@ def test_a_cancellation_holds_back_a_dead_letter_that_it_could_not_discard(shop,
     assert (outcome.done, [warning.kind for warning in outcome.warnings]) == ((), ["cancelled"])
 
 
-@pytest.mark.parametrize("kind", ["unique", "ordered", "child"])
-def test_celerys_purge_releases_what_a_call_holds(shop, kind):
-    job, _ = start_job(shop, "queued", kind)
-    assert shop.app.control.purge() == 1
-    job.delay("acme", is_next=True)
+@pytest.mark.parametrize("reason", ["purge", "Celery's purge"])
+def test_a_purge_lets_a_task_that_has_been_woken_clean_up(shop, reason):
+    _, task_id = start_job(shop, "suspended", "on_cancel")
+    celeriac.tell("go", app=shop.app)
+    REASONS[reason].end(shop, task_id)
     shop.drain()
-    assert shop.ran == ["parent went on"] * (kind == "child") + ["next call"]
+    assert (shop.ran, shop.app.AsyncResult(task_id).state) == (["began", "cleaned"], "REVOKED")
+    assert waiting_letters(shop) == []
 
 
 def test_a_call_that_a_newer_one_has_superseded_cleans_up(shop):

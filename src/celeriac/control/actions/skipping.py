@@ -11,7 +11,7 @@ lazy from celery import Celery
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.app.setup.broker_selection import supports_remote_control
 from celeriac.control.acting import audited_action, describe_by_id_or_count
-from celeriac.control.cancelling.stopping import end_dead_tasks
+from celeriac.control.cancelling.stopping import end_dead_tasks, ending_children
 from celeriac.control.fleet.worker_queries import open_remote_control
 from celeriac.coordination.permits import UNLIMITED, PermitHolder, task_id_of_ticket
 from celeriac.errors import FlowError
@@ -115,7 +115,7 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool =
     """
     flow = get_flow_control(app)
     about = describe_by_id_or_count(tuple(ids), "task")
-    with audited_action(plan, "skip", about, permission="cancel") as entry:
+    with audited_action(plan, "skip", about, permission="cancel") as entry, ending_children(plan, app):
         turns = _find_turns(flow, ids)
         for task_id in ids:
             _require_waiting_key(task_id, turns[task_id])
@@ -129,9 +129,11 @@ def skip(plan: Plan, app: Celery, ids: Sequence[str], *, abandon_cleanup: bool =
         if abandon_cleanup:
             abandon_cleanups(flow.context, ids)
         compensating = request_cleanups(flow, ids)
-        _, problems = end_dead_tasks(plan, app, [task_id for task_id in ids if task_id not in unfinished])
-        if problems:
-            raise FlowError("FLOW-922", problems[0], fix="fix the cause, then skip the call again")
+        dead = [task_id for task_id in ids if task_id not in unfinished]
+        for task_id, problem in end_dead_tasks(plan, app, dead).problems.items():
+            raise FlowError(
+                "FLOW-922", problem, at=f"task {task_id}", fix="fix the cause, then skip the call again"
+            )
         for task_id in ids:
             if task_id in compensating:
                 continue

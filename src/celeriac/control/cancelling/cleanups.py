@@ -6,10 +6,12 @@ from contextlib import contextmanager
 lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
+from celeriac.control.acting import note_task_names
 from celeriac.flow import get_flow_control
 from celeriac.pending import TaskFilter
 from celeriac.steps.journals.administration import request_cleanups
 from celeriac.steps.journals.documents import JournalStore
+from celeriac.steps.journals.progress import read_progress_of_each
 
 
 @contextmanager
@@ -31,6 +33,7 @@ def sparing_cleanups(
     owing: list[str] = []
     if flow.coordination_store_exists():
         owing = request_cleanups(flow, JournalStore(flow.context).select_stored(scan_ids()), wakes=False)
+    note_task_names(progress.task for progress in read_progress_of_each(flow.context, owing).values())
     try:
         yield choice._replace(spared=frozenset(owing))
     finally:

@@ -6,7 +6,7 @@ import msgspec
 lazy from celery import Celery
 
 from celeriac.app.pending_stores import PendingTasks
-from celeriac.control.acting import audited_action
+from celeriac.control.acting import audited_action, note_task_names
 from celeriac.control.broker import QueueReport
 from celeriac.control.cancelling.cleanups import sparing_cleanups
 from celeriac.control.cancelling.lookups import find_search_failure, get_queue_report
@@ -74,6 +74,7 @@ def purge(
             list(removal.gaps),
             find_search_failure(pending.broker.name, removal.gaps),
         )
+        note_task_names(removal.task_names)
         revoked = len(removal.ids)
         deleted = 0
         has_spared_messages = can_select and removable != TaskFilter()

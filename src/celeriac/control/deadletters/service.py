@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from celeriac.app.deployment.store_record import StoreRecord
 from celeriac.control.acting import (
-    AuditedAction,
     audited_action,
     current_actor,
     describe_by_id_or_count,
+    note_task_names,
     require_permission,
 )
 from celeriac.control.deadletters.discarding import LetterDiscarder
@@ -48,6 +48,7 @@ from celeriac.plan.brokers import is_host_local_store
 from celeriac.records import DeadLetterStore, FailureSummary, Letter, LetterCount, LetterFilter, State
 from celeriac.records.letter import OPEN as OPEN  # noqa: PLC0414 - the callers of this module import it here
 from celeriac.runtime import System, make_dead_letter_callback
+from celeriac.steps.journals.administration import noting_missed_children
 from celeriac.system.clock import SYSTEM, Clock
 from celeriac.tasks.pickled import pickle_mismatch
 from celeriac.units import format_count
@@ -92,7 +93,7 @@ class LetterOperationResult(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the letters for which an operation succeeded, or would in a dry run, and the failures.
 
     Attributes:
-        done: After a replay, this includes the parents and children that were brought along.
+        done: This includes the parents and children that were brought along.
         skipped: The letters that a replay has held back because of their warnings. They are unchanged.
         warnings: What had happened since the failures of the replayed and the skipped letters.
     """
@@ -462,14 +463,14 @@ class DeadLetterService:
                 entry.outcome += f", {len(selection.skipped):,} held back"
             if selection.anyway and selection.warnings:
                 entry.outcome += ", despite warnings"
-            self._note_task_names(entry, outcome.done)
+            self._note_task_names(outcome.done)
             continue_ordered_keys(self._system, self._records, set(outcome.done))
             return outcome
 
-    def _note_task_names(self, entry: AuditedAction, ids: Sequence[str]) -> None:
+    def _note_task_names(self, ids: Sequence[str]) -> None:
         for chunk in batched(ids, _PAGE_SIZE):
             counts = self._records.grouped_counts(LetterFilter(ids=chunk))
-            entry.note("tasks", *(count.task for count in counts if count.task))
+            note_task_names(count.task for count in counts)
 
     def _open_replayer(self) -> closing[DeadLetterReplayer]:
         return closing(DeadLetterReplayer(self._system.app, self._records, self._clock))
@@ -484,30 +485,29 @@ class DeadLetterService:
     ) -> LetterOperationResult:
         """Discard letters permanently, and delete their calls. Their errors remain for `[letters] keep`.
 
-        A task that owes a cleanup is sent to run that, unless `abandon_cleanup` is set.
+        A task that owes a cleanup is sent to run that, unless `abandon_cleanup` is set. Its children are cancelled, and
+        the letters of the dead ones are discarded too.
         """
         if dry_run:
             return _apply_to_each_letter(ids, self._require_unresolved_letter, on_progress)
-        with audited_action(self._plan, "discard", describe_by_id_or_count(tuple(ids), "letter")) as entry:
-            discarder = LetterDiscarder(self._system, self._records)
-            results = discarder.discard_all(ids, abandon_cleanup=abandon_cleanup)
+        about = describe_by_id_or_count(tuple(ids), "letter")
+        with audited_action(self._plan, "discard", about) as entry, noting_missed_children() as missed:
+            results = self.discarder.discard_all(ids, abandon_cleanup=abandon_cleanup)
             outcome = _collect_successes_and_failures(results, on_progress)
+            children = [letter.id for letter in self.discarder.end_dead_children(missed)]
+            left = [
+                LetterOperationFailure(letter=task_id, error=sentence, message=sentence)
+                for task_id, sentence in missed.describe_errors().items()
+            ]
+            outcome = replace(outcome, done=(*outcome.done, *children), failed=(*outcome.failed, *left))
             entry.outcome = _describe_outcome_for_audit_log("discarded", outcome)
-            self._note_task_names(entry, outcome.done)
+            self._note_task_names(outcome.done)
             return outcome
 
-    def discard_letters_of_tasks(self, task_ids: Sequence[str]) -> dict[str, CeleriacError | None]:
-        """Discard letters as part of a cancellation. Return each task that had one, with the error that has kept it."""
-        self.record_queued_letters()
-        discarder = LetterDiscarder(self._system, self._records)
-        outcomes: dict[str, CeleriacError | None] = {}
-        for chunk in batched(task_ids, _PAGE_SIZE, strict=False):
-            ids = self._records.ids(LetterFilter(task_ids=chunk, states=("waiting",)))
-            letters = self._records.get_all(ids)
-            for letter_id, error in discarder.discard_all(ids):
-                task_id = str(letters[letter_id].task_id)
-                outcomes[task_id] = outcomes.get(task_id) or error
-        return outcomes
+    @property
+    def discarder(self) -> LetterDiscarder:
+        """Discards letters as a part of another action, which has its own permission and audit entry."""
+        return LetterDiscarder(self._system, self._records, self.record_queued_letters)
 
     def find_members(self, canvas_ids: set[str]) -> dict[str, set[str]]:
         """Return the tasks with a waiting letter that belong to each of these chains, groups or chords."""
@@ -525,11 +525,14 @@ class DeadLetterService:
 
     def require_unedited(self, wanted: LetterFilter, since: float | None) -> None:
         """Raise `LetterError` if one of the letters was edited after a form has shown it, at the time `since`."""
-        if since is not None and self.count(replace(wanted, states=OPEN, edited_after=since)):
+        if since is None:
+            return
+        for letter in self.page_for_list(replace(wanted, states=OPEN, edited_after=since), 1):
             raise LetterError(
                 "LETTER-840",
                 "A task was edited after this form was opened. Nothing was changed.",
-                fix="reload the page, and review its arguments",
+                at=f"dead letter {letter.id}",
+                fix="reload the page, and review its arguments; an API client then sends a later as_of",
                 is_outdated=True,
             )
 
