@@ -8,6 +8,8 @@ import pytest
 from celery import chain, chord, group, signature
 
 from applications.console import app_of, keep, letter, record
+from celeriac import Policy, Retry
+from celeriac.control.policy_settings import read_settings
 from celeriac.history.conversion import run_from_event
 from celeriac.message.canvas import upcoming_canvas_tasks
 from celeriac.plan import Records
@@ -336,3 +338,13 @@ def test_no_search_matches_a_log_line(busy, path):
     logs = [[time.time(), "INFO", "zoe.private"]]
     record(busy.plan, events("logged", "received", "started", ("succeeded", {"logs": logs}), group_id="g"))
     assert "/logged" not in busy.get(path).text
+
+
+def test_a_tasks_page_describes_its_policy_like_the_plan_command(console):
+    client = console(tasks={"shop.*": Policy(retry=Retry(limit=7), ordered=True, concurrency=1)})
+    keep(client.plan, letter(1))
+    rules = client.get("/tasks/task-0001", headers=JSON).json()["rules"]
+    assert rules["retry.limit"] == '7, from [tasks."shop.*"]'
+    assert rules.keys() == {
+        each.name for each in read_settings(client.plan, app_of(client.plan))["shop.import_row"]
+    }

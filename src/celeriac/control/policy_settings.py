@@ -1,11 +1,10 @@
-"""The part of `celeriac plan` that shows each task's policy, and where each setting comes from."""
+"""Describes each task's policy, and where each setting comes from, for `celeriac plan` and the console."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import msgspec
 lazy from celery import Celery
 
-from celeriac.cli.output import echo, print_table
 from celeriac.plan import Plan, Policy, pool_with_profile_defaults
 from celeriac.plan.executors import TIME_LIMITS
 from celeriac.plan.inheritance import Combination, parts_of
@@ -38,22 +37,37 @@ class Setting(msgspec.Struct, frozen=True, omit_defaults=True):
     base: str | None = None
     default: str | None = None
 
+    @property
+    def origin(self) -> str:
+        """Where it comes from, in words."""
+        if self.default is not None:
+            return self.default
+        if self.base is not None:
+            return f"the base class {self.base}"
+        return "the code" if self.entry is None else f'[tasks."{self.entry}"]'
+
 
 def read_settings(plan: Plan, app: Celery | None) -> dict[str, tuple[Setting, ...]]:
     """Return the settings of each task that has any. An entry that applies to no known task is listed itself."""
     settings = {}
     if app is not None:
         names = sorted(name for name in app.tasks if not name.startswith("celery."))
-        settings = {name: _settings_of_task(plan, app, app.tasks[name]) for name in names}
+        settings = {name: settings_of_task(plan, app, name) for name in names}
     applied = {entry for name in settings for entry in plan.entries.matching(name)}
     for entry in plan.tasks:
         if entry not in applied:
-            settings[entry] = tuple(_settings_of(plan.entries.combine(entry)))
+            settings[entry] = settings_of_task(plan, None, entry)
     return {name: found for name, found in settings.items() if found}
 
 
-def _settings_of_task(plan: Plan, app: Celery, task: BoundTask) -> tuple[Setting, ...]:
-    """Return a task's policy, and then what Celery's task options, the pools and the app add to it."""
+def settings_of_task(plan: Plan, app: Celery | None, task_name: str) -> tuple[Setting, ...]:
+    """Return a task's policy, and then what Celery's task options, the pools and the app add to it.
+
+    For a task that the app does not have, this returns what the plan says.
+    """
+    if app is None or task_name not in app.tasks:
+        return tuple(_settings_of(plan.entries.combine(task_name)))
+    task = app.tasks[task_name]
     found = {each.name: each for each in _settings_of(combine_with_plan(app, task))}
     for statement in reversed(statements_in_code(task)):
         if statement.are_options:
@@ -92,25 +106,3 @@ def _settings_of(combination: Combination) -> Iterator[Setting]:
             text = format_toml_value("unlimited" if item is None else item)
             origin = combination.origins[key]
             yield Setting(key, text, origin.entry, origin.base)
-
-
-def print_settings(settings: Mapping[str, tuple[Setting, ...]]) -> None:
-    """Print one table for each set of tasks that have the same settings from the same entries."""
-    tasks_by_settings: dict[tuple[Setting, ...], list[str]] = {}
-    for task, found in settings.items():
-        tasks_by_settings.setdefault(found, []).append(task)
-    for found, tasks in tasks_by_settings.items():
-        echo()
-        for task in tasks:
-            echo(task, bold=True)
-        print_table(
-            ["setting", "from", "value"], [(each.name, _describe_origin(each), each.value) for each in found]
-        )
-
-
-def _describe_origin(setting: Setting) -> str:
-    if setting.default is not None:
-        return setting.default
-    if setting.base is not None:
-        return f"the base class {setting.base}"
-    return "the code" if setting.entry is None else f'[tasks."{setting.entry}"]'
