@@ -41,3 +41,17 @@ def test_bulk_action_is_refused_after_an_edit(console, place, is_edited):
     assert client.app.state.site.context.letters.find("letter-0001").state == (
         "waiting" if is_edited else "discarded"
     )
+
+
+@pytest.mark.parametrize("place", ["group", "list"])
+def test_api_action_is_refused_after_an_edit_that_follows_its_cut_off(console, place):
+    client = console()
+    edited_at = time.time() - 60
+    keep(client.plan, letter(1, died_at=edited_at - 60, edited_at=edited_at))
+    [fault] = client.get("/failures", headers=JSON).json()["faults"]["faults"]
+    path = f"/failures/{fault['id']}/discard" if place == "group" else "/tasks/discard"
+    selection = {} if place == "group" else {"state": "dead"}
+    for as_of, state in ((edited_at - 1, "waiting"), (edited_at + 1, "discarded")):
+        client.post(path, json={"as_of": as_of, **selection}, headers=JSON)
+        finish_operations(client)
+        assert client.app.state.site.context.letters.find("letter-0001").state == state

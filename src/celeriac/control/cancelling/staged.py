@@ -113,6 +113,7 @@ def apply_cancellation(app: Celery, payload: bytes) -> None:
         raise BrokerError(
             "BROKER-540",
             f"a committed cancellation is incomplete. {' '.join(unseen)}",
+            at="[sending.outbox]",
             fix="check that the stores are reachable; the outbox then repeats it",
         )
 

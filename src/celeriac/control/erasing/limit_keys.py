@@ -13,9 +13,8 @@ from celeriac.runtime import effective_task_policy
 
 def add_calls_with_limit_key(plan: Plan, app: Celery, letters: DeadLetterStore, targets: Targets) -> None:
     """Add the waiting and the dead calls. The history has only a task's own key, so the others are a gap."""
-    tasks = [
-        name for name in sorted(app.tasks) if separate_keys(plan, effective_task_policy(plan, app, name))
-    ]
+    policies = {name: effective_task_policy(plan, app, name) for name in sorted(app.tasks)}
+    tasks = [name for name, policy in policies.items() if separate_keys(plan, policy)]
     if not tasks:
         return
     keys = set(targets.keys)
@@ -30,8 +29,10 @@ def add_calls_with_limit_key(plan: Plan, app: Celery, letters: DeadLetterStore, 
             for letter in letters.find_for_list(LetterFilter(ids=chunk), len(chunk)):
                 if keys.intersection(letter.to_message().limit_keys.values()):
                     found.add(letter.task_id or letter.id)
-    # A value that is the own key of some tasks, and no limit's, is not that kind of key.
-    if found - targets.ids or not targets.ids:
+    # A value that is the own key of some tasks is not a limit's key, unless both count by the same argument.
+    arguments = {path for name in tasks for path in separate_keys(plan, policies[name]).values()}
+    is_same_kind = any(policy.key in arguments for policy in policies.values())
+    if found - targets.ids or not targets.ids or is_same_kind:
         targets.gaps.append(
             f"The key of a shared limit finds only the waiting and dead calls of {', '.join(tasks)}. "
             "Erase their other calls by id, or by their own key."

@@ -1,0 +1,127 @@
+"""The names of an encrypted task's steps are stored encrypted, once no worker of release 0.8 can be running."""
+
+import time
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+
+import celeriac
+from applications.shop import Shop
+from celeriac import Operator, Policy
+from celeriac.app.deployment import releases
+from celeriac.app.deployment.manifest import describe_app
+from celeriac.flow.context import FlowContext
+from celeriac.plan import Security
+from celeriac.security.encryption import new_key
+from celeriac.steps import read_progress
+from celeriac.steps.journals.administration import copy_journals, request_cleanups
+from celeriac.steps.journals.documents import JournalStore
+
+KEY = new_key()
+#: Enough to fill a segment.
+STEPS = 40
+
+
+def open_shop(folder, keys=KEY):
+    shop = Shop(
+        folder, "sqlite:///flow.db", security=Security(keys=keys), tasks={"job": Policy(encrypt=True)}
+    )
+
+    def wait(order):
+        celeriac.step("check", int)
+        celeriac.receive("go")
+
+    @shop.task
+    def job(customer):
+        with celeriac.on_cancel(f"refund {customer}", shop.note, "refunded"):
+            for number in range(STEPS):
+                celeriac.step(f"mail {customer} {number}", shop.note, number)
+            celeriac.for_each(f"orders of {customer}", [0], wait)
+            celeriac.step(f"ship {customer}", shop.fail_once, "ship")
+
+    shop.job = job
+    return closing(shop)
+
+
+def suspend(shop):
+    result = shop.job.delay("zoe@example.com")
+    shop.drain()
+    return result
+
+
+def test_the_store_has_no_name_and_the_task_resumes(tmp_path):
+    with open_shop(tmp_path) as shop:
+        result = suspend(shop)
+        assert len(shop.documents()) > 1
+        assert not any(b"zoe" in document for document in shop.documents())
+        assert shop.progress(result).steps[0].name == "mail zoe@example.com 0"
+        celeriac.tell("go", app=shop.app)
+        shop.drain()
+        assert not any(b"zoe" in document for document in shop.documents())
+        assert shop.letters.replay([shop.letter()], from_step=f"mail zoe@example.com {STEPS - 1}").done
+        shop.drain()
+        assert shop.ran == [*range(STEPS), "ship", STEPS - 1]
+
+
+def test_a_process_without_the_key_can_show_move_and_cancel_the_task(tmp_path):
+    with open_shop(tmp_path) as shop:
+        result = suspend(shop)
+        keyless = replace(shop.plan, security=Security())
+        with (
+            closing(FlowContext(keyless)) as source,
+            closing(FlowContext(replace(keyless, coordination="sqlite:///new.db"))) as target,
+            closing(FlowContext(replace(shop.plan, coordination="sqlite:///new.db"))) as moved,
+        ):
+            names = [step.name for step in read_progress(source, result.id).steps]
+            assert len(set(names)) == len(shop.progress(result).steps)
+            assert "zoe" not in str(names)
+            copy_journals(source, target)
+            assert read_progress(moved, result.id) == shop.progress(result)
+            store = JournalStore(source)
+            [slot] = [slot for slot in store.slots(result.id) if slot.head]
+            assert store.write(slot, slot.head)
+        request_cleanups(shop.flow, [result.id])
+        shop.drain()
+        assert shop.ran == [*range(STEPS), "refunded"]
+
+
+def test_erasure_deletes_the_journal(tmp_path):
+    with open_shop(tmp_path) as shop:
+        result = suspend(shop)
+        Operator(shop.app).erase(result.id)  # It has to clean up first.
+        shop.drain()
+        Operator(shop.app).erase(result.id)
+        assert (shop.ran[-1], shop.progress(result)) == ("refunded", None)
+        assert not any(b"(sealed)" in document for document in shop.documents())
+
+
+def test_a_worker_that_lacks_the_key_of_the_names_repeats_no_step(tmp_path):
+    newer = new_key()
+    with open_shop(tmp_path) as shop:
+        suspend(shop)
+    with open_shop(tmp_path, f"{newer},{KEY}") as shop:
+        celeriac.tell("go", app=shop.app)
+        shop.drain()
+        assert shop.letters.replay([shop.letter()]).done  # Its message and its head now have the newer key.
+    with open_shop(tmp_path, newer) as shop:
+        shop.drain()
+        assert shop.ran == []
+        assert "names of its steps" in str(
+            shop.app.AsyncResult(shop.letters.find(shop.letter()).task_id).result
+        )
+
+
+@pytest.mark.parametrize(
+    ("replaced_s", "is_sealed"), [(None, False), (60, False), (releases.OVERLAP_S + 60, True)]
+)
+def test_names_stay_readable_while_an_earlier_release_may_run(tmp_path, replaced_s, is_sealed):
+    with open_shop(tmp_path) as shop:
+        earlier = releases.Release(
+            name="0.8",
+            manifest=replace(describe_app(shop.plan, shop.app), decrypts_step_names=False),
+            replaced_at=replaced_s and time.time() - replaced_s,
+        )
+        releases._update(shop.plan, lambda _: [earlier])
+        suspend(shop)
+        assert any(b"zoe" in document for document in shop.documents()) != is_sealed
