@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from celeriac.control.erasing.targets import Targets, in_chunks
 from celeriac.coordination.documents import AT_ONCE, delete_document, update_document
 from celeriac.flow.context import FlowContext
-from celeriac.flow.merging.claims import claim_document_key, decode_claim, newest_call_key
+from celeriac.flow.merging.claims import UniquenessClaimStore, claim_document_key, newest_call_key
 from celeriac.flow.merging.dead_calls import dead_calls_key
+from celeriac.flow.merging.unique import iter_claims
 from celeriac.flow.rules import TaskLimitResolver
 from celeriac.flow.throttling.accounts import SharedAccount
 from celeriac.flow.waits.dependencies import TaskDependencyTracker, child_report_key
@@ -59,9 +60,13 @@ def erase_key_documents(context: FlowContext, key: str) -> None:
 
 
 def erase_claims(context: FlowContext, targets: Targets) -> None:
-    """Delete what unique and debounced tasks have left under the name of the key, unless another task needs it."""
+    """Delete the claims of erased tasks, and what is left under the name of the key, unless another task needs it."""
     store = context.store
     erased = targets.erasable()
+    # A later call would join such a claim, and wait for a result that is gone.
+    for name, lasting in iter_claims(store, context.names):
+        if lasting.ends_at and lasting.task_id in erased and not lasting.next_id:
+            UniquenessClaimStore(lambda: store).delete_exported_claim(name, lasting)
     needed = {claim for task_id, claim in targets.claims.items() if task_id not in erased}
     for key_of in (claim_document_key, newest_call_key, dead_calls_key):
         for document in store.document_keys(key_of(context.names.prefix)):
@@ -70,15 +75,8 @@ def erase_claims(context: FlowContext, targets: Targets) -> None:
                 continue
             found = store.load_document(document)
             holder = store.load_document(claim_document_key(claim))
-            if found is not None and (holder is None or _has_ended_with(holder.value, erased)):
+            if found is not None and not (holder and holder.value):
                 store.compare_and_swap(document, found.version, found.value, AT_ONCE)
-
-
-def _has_ended_with(stored: bytes, task_ids: Collection[str]) -> bool:
-    if not stored:  # It has just been deleted.
-        return True
-    claim = decode_claim(stored)
-    return bool(claim.ends_at) and claim.task_id in task_ids and not claim.next_id
 
 
 def erase_rates(context: FlowContext, app: Celery, targets: Targets) -> None:

@@ -124,9 +124,9 @@ class _Erasure:
             with closing(FlowContext(self._plan)) as context:
                 self._leave_awaited_children(context)
                 erase_task_documents(context, self._targets.erasable())
+                erase_claims(context, self._targets)
                 if keys:
                     erase_key_documents(context, keys[0])
-                    erase_claims(context, self._targets)
                     erase_rates(context, self._app, self._targets)
                 delete_expired_rows(context)
         self._erase_results()
