@@ -127,7 +127,7 @@ class _Sending:
         self._errback = errback
         self._request = request
         self._args = args
-        self._lineage = {"parent_id": request.id, "root_id": request.root_id or request.id}
+        self._lineage: dict[str, Any] = {"parent_id": request.id, "root_id": request.root_id or request.id}
         self._options = options | self._lineage | {"add_to_parent": False}
         # It may carry an encrypted task's data, and a worker's main process has no current task to show that.
         guard = message_guard_of(self._app) if is_encrypted_request(request) else None

@@ -19,7 +19,9 @@ def publish_unsent_errback(
     """Publish a dead letter for each task that an errback would send first. The broker's errors propagate."""
     app = errback.app
     first_tasks = first_tasks_of_canvas(errback)
-    is_simple_chain = errback.subtask_type == "chain" and first_tasks == errback.tasks[:1]
+    steps = errback.kwargs["tasks"] if errback.subtask_type == "chain" else []
+    # A message lists its later steps in reverse. After a group, each member would continue them.
+    later_steps = steps[:0:-1] if first_tasks == steps[:1] else None
     for first in first_tasks:
         task = first.clone(args)
         headers, properties, body, _ = app.amqp.create_task_message(
@@ -29,7 +31,7 @@ def publish_unsent_errback(
             task.kwargs,
             callbacks=task.options.get("link"),
             errbacks=task.options.get("link_error"),
-            chain=errback.tasks[:0:-1] if is_simple_chain else None,
+            chain=later_steps,
             parent_id=parent_id,
             root_id=root_id,
         )
