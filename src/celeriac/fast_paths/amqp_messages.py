@@ -107,8 +107,8 @@ def _read_exchange_and_routing_key(data: bytes) -> tuple[str, str]:
     return exchange, _read_short_string(data, at)[0]
 
 
-def _read_properties(data: bytes, at: int, flags: int) -> dict[str, Any]:
-    properties: dict[str, Any] = {}
+def _read_properties(data: bytes, at: int, flags: int) -> dict[str, object]:
+    properties: dict[str, object] = {}
     if flags & _TYPE:
         properties["content_type"], at = _read_short_string(data, at)
     if flags & _ENCODING:

@@ -35,7 +35,7 @@ class CachedFieldTableLayout:
         UnsupportedTableValue: If one of the table's values contains a nested list or table.
     """
 
-    def __init__(self, table: Mapping[str, Any]) -> None:
+    def __init__(self, table: Mapping[str, object]) -> None:
         texts: dict[str, tuple[int, str]] = {}
         numbers: dict[str, tuple[int, str]] = {}
         between, start, end = [], 0, 0
@@ -65,7 +65,7 @@ class CachedFieldTableLayout:
         }
         self.size = end
 
-    def read(self, data: bytes, at: int) -> dict[str, Any] | None:
+    def read(self, data: bytes, at: int) -> dict[str, object] | None:
         """Decode the table of this layout's size at offset `at`, or return None if its layout differs."""
         if self._between(data, at) != self._expected:
             return None
@@ -86,7 +86,7 @@ def _make_struct_unpacker(fields: Iterable[tuple[int, str]]) -> Callable[..., tu
     return Struct(codes).unpack_from
 
 
-def _copy_flat_container(value: list[Any] | dict[str, Any]) -> list[Any] | dict[str, Any]:
+def _copy_flat_container(value: list[object] | dict[str, object]) -> list[object] | dict[str, object]:
     """Return an independent copy of a list or dict.
 
     Raise `UnsupportedTableValue` if it contains another list or dict.
@@ -102,7 +102,7 @@ _layouts: dict[int, CachedFieldTableLayout] = {}
 _misses = count(1)
 
 
-def decode_table_with_cached_layout(data: bytes, at: int, end: int) -> dict[str, Any]:
+def decode_table_with_cached_layout(data: bytes, at: int, end: int) -> dict[str, object]:
     """Decode the table whose fields are in `data[at:end]`.
 
     Raises:
@@ -120,8 +120,8 @@ def decode_table_with_cached_layout(data: bytes, at: int, end: int) -> dict[str,
     return table
 
 
-def _decode_table_field_by_field(data: bytes, at: int, end: int) -> dict[str, Any]:
-    table: dict[str, Any] = {}
+def _decode_table_field_by_field(data: bytes, at: int, end: int) -> dict[str, object]:
+    table: dict[str, object] = {}
     while at < end:
         start = at + 1
         at = start + data[at]
@@ -139,7 +139,7 @@ def _decode_table_field_by_field(data: bytes, at: int, end: int) -> dict[str, An
     return table
 
 
-def _decode_value(data: bytes, at: int) -> tuple[Any, int]:  # noqa: PLR0911 - one for each type
+def _decode_value(data: bytes, at: int) -> tuple[object, int]:  # noqa: PLR0911 - one for each type
     kind, start = data[at], at + 1
     if kind == 83:  # S
         end = start + 4 + int.from_bytes(data[start : start + 4])
@@ -178,7 +178,7 @@ def encode_short_string(text: str) -> bytes:
 _encode_field_name = lru_cache(maxsize=1000)(encode_short_string)
 
 
-def encode_table(table: Mapping[str, Any]) -> bytes:
+def encode_table(table: Mapping[str, object]) -> bytes:
     """Encode a table's fields without the length prefix. Raise `UnsupportedTableValue` for an unsupported value."""
     parts: list[bytes] = []
     add = parts.append

@@ -65,7 +65,7 @@ class FastJsonDecodeMixin:
     accept: Any
     content_type: Any
 
-    def _decode(self) -> Any:
+    def _decode(self) -> object:
         # Without `accept`, kombu must check which content types are disabled in this process.
         is_accepted_json = self.content_type == CONTENT_TYPE and CONTENT_TYPE in (self.accept or ())
         if is_accepted_json and type(self.body) is bytes and self.body and is_kombu_json_decoder_registered():

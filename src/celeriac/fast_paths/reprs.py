@@ -4,7 +4,7 @@ It handles JSON-like values that need no truncation, and leaves all others to Ce
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from celery.utils.nodenames import anon_nodename
@@ -29,7 +29,7 @@ class _NeedsStockSaferepr(Exception):
     """A value is too long, contains itself, or has a type that the fast path does not support."""
 
 
-def fast_saferepr(value: Any, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
+def fast_saferepr(value: object, max_chars: int | None, levels: int | None = DEFAULT_LEVELS) -> str:
     """Return the same text as `saferepr(value, max_chars, levels)`."""
     if max_chars and levels and is_fast_path_enabled("reprs", COPIED):
         try:
@@ -76,9 +76,9 @@ def _repr_within_length_limit(value: Any, max_chars: int, levels: int, parents: 
     return f"{opening}{', '.join(parts)}{closing}"
 
 
-def wrap_message_factory_with_fast_reprs(
-    create: Callable[..., Any], levels: Callable[[], int | None]
-) -> Callable[..., Any]:
+def wrap_message_factory_with_fast_reprs[T](
+    create: Callable[..., T], levels: Callable[[], int | None]
+) -> Callable[..., T]:
     """Wrap the bound method `as_task_v2` to supply the argument reprs and the origin, which are slow to compute.
 
     `levels` returns the number of nested containers to show.
@@ -87,8 +87,13 @@ def wrap_message_factory_with_fast_reprs(
     origins: dict[int, str] = {}
 
     def create_message_with_reprs(
-        task_id: str, name: str, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
-    ) -> Any:
+        task_id: str,
+        name: str,
+        args: Sequence[object] | None = None,
+        kwargs: Mapping[str, object] | None = None,
+        *rest: object,
+        **options: object,
+    ) -> T:
         if options.get("argsrepr") is None:
             options["argsrepr"] = fast_saferepr(args or (), amqp.argsrepr_maxsize, levels())
         if options.get("kwargsrepr") is None:

@@ -31,10 +31,10 @@ _SEPARATORS = (
 _HEADER = "Traceback (most recent call last):\n"
 _HANDLE_RETRY = trace.TraceInfo.handle_retry
 
-_cache: dict[tuple[Any, ...], Any] = {}
+_cache: dict[tuple[object, ...], Any] = {}
 
 
-def select_trace_info_class() -> Any:
+def select_trace_info_class() -> type[trace.TraceInfo]:
     """Return the class that handles a task's exception: the fast one, unless Celery's has changed or is patched."""
     is_fast = trace.TraceInfo.handle_retry is _HANDLE_RETRY and is_fast_path_enabled("retry", COPIED)
     return _FastRetryTraceInfo if is_fast else trace.TraceInfo
@@ -49,7 +49,9 @@ def describe_exception(error: BaseException) -> stock_einfo.ExceptionInfo:
 
 class _FastRetryTraceInfo(trace.TraceInfo):
     @override
-    def handle_retry(self, task: Any, req: Any, store_errors: bool = True, **_: Any) -> Any:
+    def handle_retry(
+        self, task: Any, req: Any, store_errors: bool = True, **_: object
+    ) -> stock_einfo.ExceptionInfo:
         reason = self.retval
         info = _build_exception_info(reason, sys.exc_info()[2])
         if store_errors:
@@ -62,7 +64,7 @@ class _FastRetryTraceInfo(trace.TraceInfo):
         return info
 
 
-def _build_exception_info(error: BaseException, frames: Any) -> stock_einfo.ExceptionInfo:
+def _build_exception_info(error: BaseException, frames: TracebackType | None) -> stock_einfo.ExceptionInfo:
     info = stock_einfo.ExceptionInfo.__new__(stock_einfo.ExceptionInfo)
     info.type, info.internal = type(error), False
     info.tb = _cache_by_traceback_locations(stock_einfo.Traceback, frames)
@@ -103,10 +105,10 @@ def _format_traceback_frames(frames: TracebackType | None) -> str:
 
 
 def _cache_by_traceback_locations[Derived](
-    derive: Callable[[Any], Derived], frames: TracebackType | None
+    derive: Callable[[TracebackType | None], Derived], frames: TracebackType | None
 ) -> Derived:
     """Return `derive(frames)`, or its earlier result for a traceback with the same code locations."""
-    locations: list[Any] = [derive]
+    locations: list[object] = [derive]
     codes = []
     entry = frames
     while entry is not None:

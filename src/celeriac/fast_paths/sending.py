@@ -11,6 +11,7 @@ from typing import Any
 
 import celery
 import msgspec
+from celery import Celery
 from celery.app.amqp import task_message
 from celery.result import AsyncResult
 from celery.utils.functional import maybe_list
@@ -90,7 +91,7 @@ _NAMED_OPTIONS = (_OPTIONS | {"expires"}).intersection(_Call.__struct_fields__)
 class FastTaskSender:
     """The fast path for sending an app's tasks."""
 
-    def __init__(self, app: Any, prepared: Any) -> None:
+    def __init__(self, app: Celery, prepared: Any) -> None:
         self._app = app
         self._prepared = prepared
         self._amqp = app.amqp
@@ -104,7 +105,7 @@ class FastTaskSender:
             getattr(kind, name, None) is getattr(celery.Celery, name, None) for name in _BYPASSED_APP_MEMBERS
         )
 
-    def supports_call(self, task: Any, options: dict[str, Any]) -> bool:
+    def supports_call(self, task: Any, options: dict[str, object]) -> bool:
         """Return whether the fast path supports this call and Celery's send methods are unpatched."""
         members = vars(self._app)
         return (

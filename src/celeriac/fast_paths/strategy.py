@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from celery import Celery, Task, signals
+from celery import Celery, signals
 from celery.app import trace
 from celery.worker import state, strategy
 from celery.worker.consumer.consumer import Consumer
@@ -43,7 +43,7 @@ def task_handler_options_for_direct_acks(consumer: Consumer) -> dict[str, object
 
 
 def build_fast_message_handler(
-    task: Task, app: Celery, consumer: Any
+    task: Any, app: Celery, consumer: Any
 ) -> Callable[[Message, _Settle, _Settle, _Callbacks], bool] | None:
     """Return a fast message handler, or None if the pool or the Celery version does not support one.
 

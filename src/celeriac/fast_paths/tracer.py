@@ -90,7 +90,7 @@ class _MinimalTracer:
         self._requests = task.request_stack._local.__storage__
 
     def run_task(
-        self, name: str, task_id: str, request: dict[str, Any], body: Any, kind: str, encoding: str
+        self, name: str, task_id: str, request: dict[str, object], body: object, kind: str, encoding: str
     ) -> _Traced:
         # A monitoring agent may have patched the tracer.
         is_patched = getattr(self._task.__trace__, "__code__", None) is not _TRACER

@@ -24,7 +24,7 @@ from functools import lru_cache, wraps
 from inspect import Parameter, Signature
 from textwrap import dedent
 from types import FunctionType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from celery.local import Proxy
@@ -78,12 +78,19 @@ class _Location(NamedTuple):
     candidates: int = 0
 
 
-def _cached_by_task[T](read: Callable[[Any], T]) -> Callable[[Any], T]:
+class DeclaredTask(Protocol):
+    """A task of any class, or a proxy of one."""
+
+    @property
+    def run(self) -> Callable[..., object]: ...
+
+
+def _cached_by_task[T](read: Callable[[DeclaredTask], T]) -> Callable[[DeclaredTask], T]:
     """Cache a function of a task, without keeping the task and its app alive."""
-    found: WeakKeyDictionary[Any, T] = WeakKeyDictionary()
+    found: WeakKeyDictionary[DeclaredTask, T] = WeakKeyDictionary()
 
     @wraps(read)
-    def read_once(task: Any) -> T:
+    def read_once(task: DeclaredTask) -> T:
         while issubclass(type(task), Proxy):
             task = unproxy(task)
         if task not in found:
@@ -94,7 +101,7 @@ def _cached_by_task[T](read: Callable[[Any], T]) -> Callable[[Any], T]:
 
 
 @_cached_by_task
-def declared_signature(task: Any) -> Signature | None:
+def declared_signature(task: DeclaredTask) -> Signature | None:
     """Return the signature of a task's function, beneath its decorators and without `self`, if it has one."""
     try:
         return signature_of(_declared_run(task))
@@ -102,12 +109,12 @@ def declared_signature(task: Any) -> Signature | None:
         return None
 
 
-def parameter_names(task: Any) -> list[str]:
+def parameter_names(task: DeclaredTask) -> list[str]:
     """Return the names under which `argument_at` can find a task's arguments."""
     return list(_parameters(task))
 
 
-def accepts_argument(task: Any, dotted: str) -> bool:
+def accepts_argument(task: DeclaredTask, dotted: str) -> bool:
     """Return whether a task accepts the argument that a path starts with."""
     if dotted.partition(".")[0] in _parameters(task):
         return True
@@ -115,18 +122,18 @@ def accepts_argument(task: Any, dotted: str) -> bool:
     return signature is None or _name_of(signature, Parameter.VAR_KEYWORD) is not None
 
 
-def declares_all(task: Any, names: Iterable[str]) -> bool:
+def declares_all(task: DeclaredTask, names: Iterable[str]) -> bool:
     """Return whether a task's function has a parameter with each of these names."""
     signature = declared_signature(task)
     return signature is not None and all(name in signature.parameters for name in names)
 
 
-def position_of(task: Any, dotted: str) -> int | None:
+def position_of(task: DeclaredTask, dotted: str) -> int | None:
     """Return the index in a message's positional arguments of the one that a path starts with, if it is known."""
     return _parameters(task).get(dotted.partition(".")[0], _Location()).position
 
 
-def is_position_in_doubt(task: Any, dotted: str) -> bool:
+def is_position_in_doubt(task: DeclaredTask, dotted: str) -> bool:
     """Return whether a call can pass an argument by position, although the task's code does not show at which."""
     location = _location_of(task, dotted)
     if location is None:
@@ -135,7 +142,7 @@ def is_position_in_doubt(task: Any, dotted: str) -> bool:
     return location.position is not None and location.candidates > 0 and not is_only_candidate
 
 
-def contradicts_signature(task: Any, dotted: str, position: int) -> bool:
+def contradicts_signature(task: DeclaredTask, dotted: str, position: int) -> bool:
     """Return whether a task's function has no wrapper, and takes an argument elsewhere than at this position."""
     location = _location_of(task, dotted)
     if location is None or len(_layers(task)) > 1 or hasattr(_declared_run(task), "__signature__"):
@@ -144,10 +151,10 @@ def contradicts_signature(task: Any, dotted: str, position: int) -> bool:
 
 
 def argument_at(
-    task: Any,
+    task: DeclaredTask,
     dotted: str,
-    args: Sequence[Any] | None,
-    kwargs: Mapping[str, Any] | None,
+    args: Sequence[object] | None,
+    kwargs: Mapping[str, object] | None,
     position: int | None = None,
 ) -> object:
     """Return a message's argument at a path such as "order.customer", its default or `OMITTED`."""
@@ -161,12 +168,12 @@ def argument_at(
 
 
 def possible_sources(
-    task: Any,
+    task: DeclaredTask,
     dotted: str,
-    args: Sequence[Any] | None,
-    kwargs: Mapping[str, Any] | None,
+    args: Sequence[object] | None,
+    kwargs: Mapping[str, object] | None,
     position: int | None = None,
-) -> list[Any]:
+) -> list[object]:
     """Return the values from which the task may get an argument, if its position is unknown or a wrapper makes it."""
     name, _, path = dotted.partition(".")
     value = argument_at(task, name, args, kwargs, position)
@@ -189,12 +196,12 @@ def possible_sources(
 
 
 def distinguishing_arguments(
-    task: Any,
+    task: DeclaredTask,
     dotted: str,
-    args: Sequence[Any] | None,
-    kwargs: Mapping[str, Any] | None,
+    args: Sequence[object] | None,
+    kwargs: Mapping[str, object] | None,
     position: int | None = None,
-) -> list[Any]:
+) -> list[object]:
     """Return what two calls must share, besides the result of `argument_at`, to have the same argument for certain."""
     name = dotted.partition(".")[0]
     positional = list(args or ())
@@ -220,7 +227,7 @@ def follow_path(value: object, dotted: str) -> object:
     return value
 
 
-def _location_of(task: Any, dotted: str, position: int | None = None) -> _Location | None:
+def _location_of(task: DeclaredTask, dotted: str, position: int | None = None) -> _Location | None:
     """Return the location of the argument that a path starts with, or None if nothing names it."""
     found = _parameters(task).get(dotted.partition(".")[0])
     if position is None:
@@ -228,7 +235,7 @@ def _location_of(task: Any, dotted: str, position: int | None = None) -> _Locati
     return _Location(position, found.default if found else OMITTED)
 
 
-def _count_named_positions(task: Any) -> int:
+def _count_named_positions(task: DeclaredTask) -> int:
     """Return how many of a message's positional arguments precede the `*args` of the last layer, if it has that."""
     if not _layers(task):
         return 0
@@ -240,13 +247,13 @@ def _count_named_positions(task: Any) -> int:
 
 
 @_cached_by_task
-def _may_supply_arguments(task: Any) -> bool:
+def _may_supply_arguments(task: DeclaredTask) -> bool:
     """Return whether a wrapper may make one argument from others, as by renaming a keyword."""
     is_hidden = any(_has_hidden_function(task, kind) for kind in _VARIADIC)
     return is_hidden or any(layer.arrival.may_be_read for layer in _layers(task))
 
 
-def _has_hidden_function(task: Any, kind: object) -> bool:
+def _has_hidden_function(task: DeclaredTask, kind: object) -> bool:
     """Return whether the last layer that can be read is a wrapper with a variadic parameter of this kind."""
     layers = _layers(task)
     takes_any = not layers or _name_of(layers[-1].signature, kind) is not None
@@ -255,7 +262,7 @@ def _has_hidden_function(task: Any, kind: object) -> bool:
     return takes_any and (is_wrapper or _passes_positional_on(function))
 
 
-def _passes_positional_on(function: Any) -> bool:
+def _passes_positional_on(function: Callable[..., object]) -> bool:
     """Return whether a function unpacks its `*args`, like a base class's `run` that delegates to a method."""
     nodes = _source_nodes(function)
     variadic = {node.vararg.arg for node in nodes if isinstance(node, ast.arguments) and node.vararg}
@@ -264,7 +271,7 @@ def _passes_positional_on(function: Any) -> bool:
 
 
 @_cached_by_task
-def _parameters(task: Any) -> dict[str, _Location]:
+def _parameters(task: DeclaredTask) -> dict[str, _Location]:
     """Return the location of each parameter, from the outermost layer that names it."""
     found: dict[str, _Location] = {}
     for signature, arrival in _layers(task):
@@ -287,7 +294,7 @@ def _locate(parameter: Parameter, position: int, arrival: _Arrival) -> _Location
 
 
 @_cached_by_task
-def _layers(task: Any) -> list[_Layer]:
+def _layers(task: DeclaredTask) -> list[_Layer]:
     layers = []
     arrival = _Arrival()
     for method in _own_call_methods(task):
@@ -303,14 +310,14 @@ def _layers(task: Any) -> list[_Layer]:
     return layers
 
 
-def _declared_run(task: Any) -> Any:
+def _declared_run(task: DeclaredTask) -> Any:
     run = inspect.getattr_static(task.__class__, "run")
     if getattr(run, "__module__", None) == "celery.app.task":
         return task.run  # Only the instance has a function.
     return run.__get__(task, task.__class__) if hasattr(run, "__get__") else run
 
 
-def _own_call_methods(task: Any) -> Iterator[Callable[..., Any]]:
+def _own_call_methods(task: DeclaredTask) -> Iterator[Callable[..., object]]:
     for base in task.__class__.__mro__:
         if base.__module__ == "celery.app.task":
             return
@@ -344,7 +351,7 @@ def _layers_of_function(function: Any, arrival: _Arrival) -> Iterator[_Layer]:
         function = wrapped
 
 
-def _signature_of_code(function: Any) -> Signature:
+def _signature_of_code(function: Callable[..., object]) -> Signature:
     if type(function) is not FunctionType:
         return signature_of(function)
     bare = FunctionType(function.__code__, {}, None, function.__defaults__, function.__closure__)
@@ -352,7 +359,7 @@ def _signature_of_code(function: Any) -> Signature:
     return signature_of(bare)
 
 
-def _enclosed_functions(function: Any) -> dict[str, Any]:
+def _enclosed_functions(function: Callable[..., object]) -> dict[str, object]:
     found = {}
     for index, cell in enumerate(getattr(function, "__closure__", None) or ()):
         with suppress(ValueError):  # The variable has no value yet.
@@ -361,7 +368,9 @@ def _enclosed_functions(function: Any) -> dict[str, Any]:
     return found
 
 
-def _follow_arguments(function: Any, layer: _Layer, callees: tuple[str, ...]) -> tuple[str, _Arrival]:
+def _follow_arguments(
+    function: Callable[..., object], layer: _Layer, callees: tuple[str, ...]
+) -> tuple[str, _Arrival]:
     """Return what a function passes its `*args` to, or "" if that is unknown, and how they arrive there.
 
     Args:
@@ -412,7 +421,7 @@ def _only_forwards(layer: _Layer, nodes: list[ast.AST], callees: tuple[str, ...]
     return bool(mentions) and mentions == unpacked
 
 
-def _source_nodes(function: Any) -> list[ast.AST]:
+def _source_nodes(function: Callable[..., object]) -> list[ast.AST]:
     try:
         return list(ast.walk(ast.parse(dedent(inspect.getsource(function.__code__)))))
     except AttributeError, OSError, TypeError, SyntaxError:

@@ -32,7 +32,7 @@ _PERSISTENT = 2
 ATTEMPT = "celeriac-attempt"
 #: Converting a queue takes longer than the rest of a message, and nearly all messages have one of a few queues.
 _MAX_CACHED_QUEUES = 256
-_encoded_queues: dict[int, tuple[Queue, dict[str, Any]]] = {}
+_encoded_queues: dict[int, tuple[Queue, dict[str, object]]] = {}
 _decoded_queues: dict[str, Queue] = {}
 
 
@@ -57,7 +57,7 @@ class ForwardedBody(tuple[Any, ...]):
 
     def __new__(
         cls,
-        payload: Sequence[Any],
+        payload: Sequence[object],
         data: bytes | memoryview | str = b"",
         content_type: str | None = None,
         content_encoding: str | None = None,
@@ -112,7 +112,7 @@ def _encode_message(message: TaskMessage, idempotency_key: str) -> dict[str, Any
     }
 
 
-def _encode_queue(queue: Queue) -> dict[str, Any]:
+def _encode_queue(queue: Queue) -> dict[str, object]:
     # The entry keeps the queue alive, so its id is not reused.
     if (entry := _encoded_queues.get(id(queue))) is None:
         if len(_encoded_queues) >= _MAX_CACHED_QUEUES:
@@ -185,8 +185,8 @@ def to_kombu(message: TaskMessage) -> Message:
 def republishable(
     body: bytes,
     queue: str,
-    headers: Mapping[str, Any],
-    properties: Mapping[str, Any],
+    headers: Mapping[str, object],
+    properties: Mapping[str, object],
     content_type: str | None,
     content_encoding: str | None,
     compression: str | None = None,
@@ -214,7 +214,7 @@ def republishable(
     )
 
 
-def forwarded_properties(properties: Mapping[str, Any]) -> dict[str, Any]:
+def forwarded_properties(properties: Mapping[str, object]) -> dict[str, object]:
     """Return the properties that a task's next message keeps. RabbitMQ's messages are told apart by `message_id`."""
     return {
         name: value

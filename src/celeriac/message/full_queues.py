@@ -7,7 +7,7 @@ a repeat or a dead letter, or it has an idempotency key other than that of a sen
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import uuid4
 
 from celeriac.message import wire
@@ -32,7 +32,7 @@ class QueueDemand(NamedTuple):
         return self.fits(0)
 
 
-def is_subject_to_max_length(headers: Mapping[str, Any]) -> bool:
+def is_subject_to_max_length(headers: Mapping[str, object]) -> bool:
     """Return whether a message is new work, which a full queue may refuse."""
     if is_repeat(headers) or wire.is_dead_letter(headers):
         return False

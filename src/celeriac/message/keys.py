@@ -7,9 +7,12 @@ sender therefore *releases* its keys only if it has recorded the send, and no ot
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 from celeriac.message.task import TaskMessage
+
+if TYPE_CHECKING:
+    from celery import Celery
 
 
 class IdempotencyKey(NamedTuple):
@@ -60,7 +63,7 @@ def note_published(messages: Sequence[TaskMessage]) -> None:
         keys += keys_of(messages, prefix)
 
 
-def release_keys(app: Any, keys: Sequence[IdempotencyKey]) -> None:
+def release_keys(app: Celery, keys: Sequence[IdempotencyKey]) -> None:
     """Release keys through a publisher from the app's pool. A failure of the broker is ignored."""
     if keys:
         with app.producer_or_acquire(None) as producer:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from operator import methodcaller
-from typing import Any
 
 #: The header with its `celeriac.payloads.Reference`.
 PAYLOAD = "celeriac-payload"
@@ -13,9 +12,9 @@ STUB_CALLBACKS = ["stored by celeriac"]
 #: The only keyword argument that handlers get if the real ones could not be loaded. Its value is the reason.
 NOT_LOADED = "arguments not loaded"
 
-has_stored_body: Callable[[Mapping[str, Any]], bool] = methodcaller("__contains__", PAYLOAD)
+has_stored_body: Callable[[Mapping[str, object]], bool] = methodcaller("__contains__", PAYLOAD)
 
 
-def is_placeholder(kwargs: Mapping[str, Any]) -> bool:
+def is_placeholder(kwargs: Mapping[str, object]) -> bool:
     """Return whether keyword arguments only stand in for a stored call."""
     return STUB_ARGUMENT in kwargs or NOT_LOADED in kwargs

@@ -20,6 +20,7 @@ from celery.exceptions import InvalidTaskError
 from celery.utils.time import maybe_iso8601, maybe_make_aware, timezone
 from kombu import compression
 from kombu.exceptions import DecodeError
+from kombu.message import Message
 lazy from kombu.asynchronous.timer import to_timestamp
 
 from celeriac.errors import SendingError
@@ -70,7 +71,7 @@ class PoisonTask(InvalidTaskError):
     """A message has crashed its worker as many times as the plan allows, and will not run again."""
 
 
-def validate_task_message(message: Any) -> None:
+def validate_task_message(message: Message) -> None:
     """Validate a task message in protocol 1, protocol 2 or a hybrid of the two.
 
     Raises:
@@ -80,7 +81,7 @@ def validate_task_message(message: Any) -> None:
     validate_task(message.headers, message.payload, message.body)
 
 
-def default_null_counters(message: Any) -> None:
+def default_null_counters(message: Message) -> None:
     """Set the counters of a valid message to 0 if they are null, as senders in other languages may write them."""
     payload = message.payload
     for name in _COUNTERS:
@@ -90,7 +91,7 @@ def default_null_counters(message: Any) -> None:
             payload[name] = 0
 
 
-def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> None:
+def validate_task(headers: Mapping[str, object], payload: object, body: object) -> None:
     """Validate a task's headers and its payload, whose serialized form is `body`.
 
     Raises:
@@ -113,7 +114,7 @@ def validate_task(headers: Mapping[str, Any], payload: Any, body: object) -> Non
     check_nesting_depth(body, payload)
 
 
-def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
+def request_fields_for_result_backend(message: Message) -> dict[str, object]:
     """Return the ids and canvas fields that Celery's backends need for a task that has no request object."""
     # An AMQP message has no `delivery_info` among its properties. Without it, the write would count as a first run's.
     payload = message.payload
@@ -123,7 +124,7 @@ def request_fields_for_result_backend(message: Any) -> dict[str, Any]:
     return {**message.headers, **(payload[2] or {}), **properties}
 
 
-def salvage_request_fields(message: Any, *, may_decode: bool = True) -> dict[str, Any] | None:
+def salvage_request_fields(message: Message, *, may_decode: bool = True) -> dict[str, Any] | None:
     """Return the valid fields of a rejected message that are needed to report its failure.
 
     The canvas fields are included only if all of them are valid. Without a valid task id, the result is None.
@@ -159,7 +160,7 @@ def salvage_request_fields(message: Any, *, may_decode: bool = True) -> dict[str
     return {"task": "?", **fields} if "id" in fields else None
 
 
-def require_safe_header(headers: Mapping[str, Any], field: str) -> None:
+def require_safe_header(headers: Mapping[str, object], field: str) -> None:
     """Raise `MalformedTask` unless the header `field` is safe to use in keys and logs."""
     name = headers.get(field)
     if type(name) is not str:
@@ -203,7 +204,7 @@ def _check_header_types(*found: type) -> None:
             raise MalformedTask(f'header "{name}" is {kind.__name__}')
 
 
-def _check_time_header(headers: Mapping[str, Any], field: str) -> None:
+def _check_time_header(headers: Mapping[str, object], field: str) -> None:
     text = headers[field]
     if not isinstance(text, str | datetime):
         raise MalformedTask(f'header "{field}" is {_type_name(text)}, not a time')
@@ -217,7 +218,7 @@ def _check_time_header(headers: Mapping[str, Any], field: str) -> None:
         raise MalformedTask(f'header "{field}" is not a time: {str(error)[:200]}') from None
 
 
-def _check_time_limit_header(limits: Any) -> None:
+def _check_time_limit_header(limits: object) -> None:
     if not isinstance(limits, _LIST) or len(limits) != 2:
         raise MalformedTask('header "timelimit" is not a pair')
     for limit in limits:
@@ -227,7 +228,7 @@ def _check_time_limit_header(limits: Any) -> None:
             raise MalformedTask('header "timelimit" holds something other than seconds')
 
 
-def _check_argument_types(args: Any, kwargs: Any) -> None:
+def _check_argument_types(args: object, kwargs: object) -> None:
     if not isinstance(args, _LIST):
         raise MalformedTask(f"the arguments are {_type_name(args)}, not a list")
     if not isinstance(kwargs, dict):
@@ -237,7 +238,7 @@ def _check_argument_types(args: Any, kwargs: Any) -> None:
             raise MalformedTask(f"a keyword is {_type_name(key)}, not text")
 
 
-def _check_canvas(canvas: Mapping[str, Any]) -> None:
+def _check_canvas(canvas: Mapping[str, object]) -> None:
     for name in ("callbacks", "errbacks", "chain"):
         links = canvas.get(name)
         if not links or (name == "callbacks" and links == STUB_CALLBACKS):
@@ -252,11 +253,11 @@ def _check_canvas(canvas: Mapping[str, Any]) -> None:
         raise MalformedTask(f'"chord" is {_type_name(chord)}, not a task')
 
 
-def _is_signature(value: Any) -> bool:
+def _is_signature(value: object) -> bool:
     return isinstance(value, dict) and type(value.get("task")) is str
 
 
-def check_nesting_depth(body: object, payload: Any) -> None:
+def check_nesting_depth(body: object, payload: object) -> None:
     """Raise `MalformedTask` if a payload, whose serialized form is `body`, is nested too deeply."""
     if isinstance(body, bytes | str) and (
         len(body) <= MAX_DEPTH or _has_too_few_brackets_to_nest_deeply(body)
@@ -284,14 +285,14 @@ def _has_too_few_brackets_to_nest_deeply(body: Any) -> bool:
     return True
 
 
-def _type_name(value: Any) -> str:
+def _type_name(value: object) -> str:
     return "null" if value is None else type(value).__name__
 
 
 #: The maximum size of a decompressed body.
 LIMIT_BYTES = 128 * 1024 * 1024
 
-_DECOMPRESSORS: dict[str, Callable[[], Any]] = {
+_DECOMPRESSORS: dict[str, Callable[[], object]] = {
     "application/x-gzip": zlib.decompressobj,
     "application/x-bz2": bz2.BZ2Decompressor,
     "application/x-lzma": lzma.LZMADecompressor,

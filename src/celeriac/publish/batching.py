@@ -4,7 +4,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
+from kombu.entity import Exchange, Queue
 from kombu.exceptions import OperationalError
+from kombu.transport.base import StdChannel
 
 from celeriac.message import TaskMessage
 from celeriac.system.deadlines import LARGE_BYTES, allow_for_size, discount_own_work
@@ -24,6 +26,7 @@ MAX_BATCH_BYTES = 4 * 1024 * 1024
 _MAX_BATCH_QUEUES_AND_LIMITS = 230
 #: The approximate size of a message without its body.
 _ENVELOPE_BYTES = 1024
+type _Declare = Callable[[StdChannel, Queue | Exchange], None]
 type OnPublished = Callable[[], None]
 
 
@@ -52,7 +55,7 @@ def body_bytes(messages: Sequence[TaskMessage]) -> int:
     return len(messages[0].body) if len(messages) == 1 else sum(len(message.body) for message in messages)
 
 
-def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]) -> None:
+def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: _Declare) -> None:
     """Publish one batch. This is atomic on Celeriac's own transports.
 
     `declare` declares an entity unless that has already been done. Errors from the channel propagate.
@@ -70,9 +73,7 @@ def publish_batch(channel: Any, messages: Sequence[TaskMessage], declare: Callab
         _publish_messages(channel, messages, declare)
 
 
-def _publish_messages(
-    channel: Any, messages: Sequence[TaskMessage], declare: Callable[[Any, Any], None]
-) -> None:
+def _publish_messages(channel: Any, messages: Sequence[TaskMessage], declare: _Declare) -> None:
     if len(messages) == 1:
         _publish_single_message(channel, messages[0], declare)
         return
@@ -99,7 +100,7 @@ def _publish_messages(
         channel.basic_publish(message, **arguments)
 
 
-def _publish_single_message(channel: Any, message: TaskMessage, declare: Callable[[Any, Any], None]) -> None:
+def _publish_single_message(channel: Any, message: TaskMessage, declare: _Declare) -> None:
     for entity in message.declare:
         declare(channel, entity)
     built = _to_channel_message(channel, message)
@@ -114,10 +115,10 @@ def _publish_single_message(channel: Any, message: TaskMessage, declare: Callabl
 
 def _pair_messages_with_publish_arguments(
     channel: Any, messages: Sequence[TaskMessage]
-) -> Iterator[tuple[Any, dict[str, Any]]]:
+) -> Iterator[tuple[Any, dict[str, object]]]:
     """Yield each message in the channel's format with its route, reusing the previous route where possible."""
     last: TaskMessage | None = None
-    arguments: dict[str, Any] = {}
+    arguments: dict[str, object] = {}
     for message in messages:
         if (
             last is None
@@ -131,7 +132,7 @@ def _pair_messages_with_publish_arguments(
         yield _to_channel_message(channel, message), arguments
 
 
-def _basic_publish_arguments(channel: Any, message: TaskMessage) -> dict[str, Any]:
+def _basic_publish_arguments(channel: Any, message: TaskMessage) -> dict[str, object]:
     """Return the arguments of `basic_publish`. On RabbitMQ, direct sends are mandatory, to detect a missing queue."""
     arguments = {"exchange": message.exchange, "routing_key": message.routing_key, **message.arguments}
     if not message.exchange and returns_unroutable_messages(channel):

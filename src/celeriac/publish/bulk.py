@@ -5,11 +5,12 @@ from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from celery import current_app
+from celery import Celery, current_app
 from celery.canvas import Signature
 from celery.result import AsyncResult
 
 from celeriac.errors import SendingError
+from celeriac.protocols import Options
 from celeriac.units import parse_duration
 
 #: One item for `send_many`: a signature, or a tuple of the task, its args, kwargs and `apply_async` options.
@@ -17,7 +18,7 @@ Call = Any
 
 
 def send_many(
-    calls: Iterable[Call], *, app: Any = None, over: timedelta | str | None = None
+    calls: Iterable[Call], *, app: Celery | None = None, over: timedelta | str | None = None
 ) -> list[AsyncResult]:
     """Send many tasks in order, with as few round trips as the broker allows.
 
@@ -83,7 +84,7 @@ def _app_of_call(call: Call) -> Any:
     return current_app if isinstance(task, str) else task.app
 
 
-def _send_call(app: Any, call: Call, options: dict[str, Any]) -> Any:
+def _send_call(app: Celery, call: Call, options: Options) -> Any:
     own = None
     if isinstance(call, Signature):
         own = call.options

@@ -47,7 +47,7 @@ def joins_transaction(app: Celery, on_commit: object = None) -> bool:
 
 
 @contextmanager
-def choosing_transaction(app: Celery, on_commit: object, call: Mapping[str, Any]) -> Iterator[None]:
+def choosing_transaction(app: Celery, on_commit: object, call: Mapping[str, object]) -> Iterator[None]:
     """Send a call in the block as part of the open transactions, or at once.
 
     A continuation is never part of them, because a retry ends its task with an exception, which rolls them back.
@@ -117,7 +117,7 @@ async def run_in_callers_thread[T](send: Callable[[], T]) -> T:
 class CommittedResult:
     """An `AsyncResult` mixin that refuses to wait for a call of the caller's own open transaction."""
 
-    def get(self, *args: Any, **options: Any) -> Any:
+    def get(self, *args: object, **options: object) -> Any:
         """Wait for the task, and return its value or raise its exception."""
         _require_commit(self)
         base: Any = super()
@@ -129,7 +129,7 @@ class CommittedResult:
 class CommittedGroupResult:
     """The same for a `GroupResult`, which asks the backend for all its members at once."""
 
-    def iter_native(self, *args: Any, **options: Any) -> Any:
+    def iter_native(self, *args: object, **options: object) -> Any:
         """Yield the members' results as they arrive."""
         _require_commit(self)
         base: Any = super()

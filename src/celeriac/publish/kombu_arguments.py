@@ -1,14 +1,17 @@
 """Interprets the arguments of `Producer.publish` as kombu does, so that the broker gets the same message."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from kombu.entity import Exchange, maybe_delivery_mode
 
 #: They are shared, because a large batch would otherwise hold a copy for each message.
-_DEFAULT_CHANNEL_ARGUMENTS: dict[str, Any] = {"mandatory": False, "immediate": False}
+_DEFAULT_CHANNEL_ARGUMENTS: dict[str, object] = {"mandatory": False, "immediate": False}
 
 
-def resolve_exchange(exchange: Any, delivery_mode: Any, default_exchange: Any) -> tuple[Any, Any]:
+def resolve_exchange(
+    exchange: Any, delivery_mode: int | str | None, default_exchange: Any
+) -> tuple[str, int | str | None]:
     """Return the exchange's name, and the delivery mode that the call or else the exchange specifies."""
     exchange = exchange or default_exchange
     if isinstance(exchange, Exchange):
@@ -16,7 +19,9 @@ def resolve_exchange(exchange: Any, delivery_mode: Any, default_exchange: Any) -
     return exchange, delivery_mode or default_exchange.delivery_mode
 
 
-def complete_properties(properties: dict[str, Any], delivery_mode: Any, expiration_s: float | None) -> None:
+def complete_properties(
+    properties: dict[str, Any], delivery_mode: int | str | None, expiration_s: float | None
+) -> None:
     """Give a message's properties their AMQP form: a numeric mode, milliseconds as text, and a queue's name."""
     if type(delivery_mode) is not int or not delivery_mode:
         delivery_mode = maybe_delivery_mode(delivery_mode)
@@ -30,7 +35,7 @@ def complete_properties(properties: dict[str, Any], delivery_mode: Any, expirati
 
 def channel_arguments(
     mandatory: bool, immediate: bool, timeout_s: float | None, confirm_timeout_s: float | None
-) -> dict[str, Any]:
+) -> Mapping[str, object]:
     """Return the options of the channel's `basic_publish`. The caller must not change them."""
     arguments = _DEFAULT_CHANNEL_ARGUMENTS
     if mandatory or immediate:

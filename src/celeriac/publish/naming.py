@@ -15,6 +15,7 @@ from celeriac.internals.celery import current_task
 from celeriac.message import TaskMessage, wire
 from celeriac.message.attempt import needs_call_name
 from celeriac.message.received import received_message
+from celeriac.protocols import TaskRequest
 from celeriac.system.running_tasks import RUNNING
 
 _SUCCESSORS_FIELD = "celeriac_successor_ids"
@@ -63,7 +64,7 @@ def is_successor(message: TaskMessage) -> bool:
     return message.id in _successor_ids(task.request)
 
 
-def _successor_ids(request: Any) -> frozenset[object]:
+def _successor_ids(request: TaskRequest) -> frozenset[object]:
     fields = vars(request)
     if _SUCCESSORS_FIELD not in fields:
         steps = (request.chain or ())[-1:]

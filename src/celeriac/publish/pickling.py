@@ -3,10 +3,11 @@
 A later step, a link and an item of a map travel inside the message of another task, whose worker must not unpickle.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
+from celery import Celery
 from kombu.utils import json
 
 from celeriac.backends.successors import all_tasks_of_canvases
@@ -16,21 +17,24 @@ from celeriac.message.dictionary_keys import has_changing_keys, lost_keys
 from celeriac.message.limits import require_within_limits
 from celeriac.message.pickled import survives_json
 from celeriac.plan import policy_for
-from celeriac.protocols import ANNOTATED_CALL
+from celeriac.protocols import ANNOTATED_CALL, Args, BoundTask, Kwargs
 from celeriac.publish.continuations import is_continuation
 from celeriac.runtime import effective_task_policy, find_runtime
+
+#: The arguments and the canvas of a message.
+type _Body = tuple[Args, Kwargs, Mapping[str, object]]
 
 
 class _Call(NamedTuple):
     """A call of a task. `may_get_result` means that a workflow may put a result before its arguments."""
 
     task: str
-    args: Sequence[Any]
-    kwargs: Mapping[str, Any]
+    args: Args
+    kwargs: Kwargs
     may_get_result: bool = False
 
 
-def require_intact_arguments(app: Any, name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> None:
+def require_intact_arguments(app: Celery, name: str, body: _Body) -> None:
     """Raise `SendingError` if a message carries a call that needs pickle, and whose policy asks for it."""
     runtime = find_runtime(app)
     if runtime is None:
@@ -50,9 +54,7 @@ def require_intact_arguments(app: Any, name: str, body: tuple[Any, Any, Mapping[
             ).ending_with("The message was not sent.")
 
 
-def require_intact_keys(
-    app: Any, name: str, body: tuple[Any, Any, Mapping[str, Any]], headers: Mapping[str, Any]
-) -> None:
+def require_intact_keys(app: Celery, name: str, body: _Body, headers: Mapping[str, object]) -> None:
     """Raise `SendingError` if the task of a new call would not find one of the dictionary keys in its arguments."""
     args, kwargs, _ = body
     sender = current_task()
@@ -90,7 +92,7 @@ def _find_lost_keys(task: Any, call: _Call) -> list[object]:
     return keys
 
 
-def _keys_lost_in(task: Any, args: list[Any], kwargs: Mapping[str, Any]) -> list[object]:
+def _keys_lost_in(task: BoundTask, args: list[object], kwargs: Mapping[str, object]) -> list[object]:
     try:
         received = json.loads(json.dumps([args, kwargs]))
     except TypeError, ValueError, RecursionError:
@@ -100,7 +102,7 @@ def _keys_lost_in(task: Any, args: list[Any], kwargs: Mapping[str, Any]) -> list
     return list(lost_keys([args, kwargs], received))
 
 
-def _carried_calls(name: str, body: tuple[Any, Any, Mapping[str, Any]]) -> Iterator[_Call]:
+def _carried_calls(name: str, body: _Body) -> Iterator[_Call]:
     args, kwargs, canvas = body
     if name in MAP_TASKS:
         yield from _calls_of(_Call(name, args, kwargs))

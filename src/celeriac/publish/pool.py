@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, override
 
-from kombu.connection import ConnectionPool
+from kombu.connection import Connection, ConnectionPool
 from kombu.exceptions import LimitExceeded
 
 from celeriac.internals.celery import is_called_while_sending_group
@@ -29,7 +29,7 @@ class ProducerPool(FixedSizeProducerPool):
         connections: ConnectionPool,
         limit: int | None,
         deadline_s: float,
-        create: Callable[[Any], Publisher],
+        create: Callable[[Connection], Publisher],
     ) -> None:
         """Create a pool whose publishers `create` builds, each from an unopened connection."""
         self._create = create
@@ -119,11 +119,11 @@ class ProducerPool(FixedSizeProducerPool):
             super().release(resource)
 
     @override
-    def close_resource(self, resource: Any) -> None:
+    def close_resource(self, resource: Publisher) -> None:
         resource.connection.release()
 
     @override
-    def collect_resource(self, resource: Any) -> None:
+    def collect_resource(self, resource: Publisher) -> None:
         if isinstance(resource, Publisher):
             resource.connection.collect(socket_timeout=0.1)
 

@@ -8,6 +8,7 @@ import os
 from typing import Any
 
 import msgspec
+from celery.app.amqp import task_message
 from celery.signals import after_task_publish, before_task_publish, task_sent
 from kombu.messaging import Producer
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from celeriac.internals.configuration import FastSettingReader
 from celeriac.internals.kombu import is_wrapped
 from celeriac.internals.sending import follows_from_a_task
 from celeriac.message.pickled import has_packed_form
+from celeriac.protocols import Args, Kwargs, Options
 from celeriac.publish.joining import is_in_django_transaction
 from celeriac.publish.publisher import Draft, Publisher
 
@@ -36,7 +38,7 @@ class _Template(msgspec.Struct):
 
     draft: Draft
     sender: Any
-    options: dict[str, Any]
+    options: Options
     settings: tuple[object, ...]
 
 
@@ -49,7 +51,7 @@ class PreparedMessages:
         self._repr_levels = FastSettingReader(amqp.app, "task_repr_maxlevels")
         self._templates: dict[tuple[object, ...], _Template] = {}
 
-    def can_take(self, producer: object, args: Any, kwargs: Any) -> bool:
+    def can_take(self, producer: object, args: Args, kwargs: Kwargs) -> bool:
         """Return whether a call needs none of the steps that a template skips. `producer` is its caller's, if any."""
         amqp = self._amqp
         is_observed = (
@@ -69,7 +71,12 @@ class PreparedMessages:
         return is_well_formed and not has_packed_form(args, kwargs, is_batch=False)
 
     def remember(
-        self, producer: object, name: str, message: Any, options: dict[str, Any], settings: tuple[object, ...]
+        self,
+        producer: object,
+        name: str,
+        message: task_message,
+        options: Options,
+        settings: tuple[object, ...],
     ) -> None:
         """Make a task's template from Celery's message for one of its calls.
 
@@ -91,9 +98,9 @@ class PreparedMessages:
         name: str,
         ids: dict[str, str | None],
         reply_to: str,
-        args: Any,
-        kwargs: dict[str, Any],
-        options: dict[str, Any],
+        args: Args,
+        kwargs: dict[str, object],
+        options: Options,
         settings: tuple[object, ...],
     ) -> Draft | None:
         """Return the checked message of a call, or None if its task has no template for these options and settings.
@@ -124,6 +131,6 @@ class PreparedMessages:
         )
 
 
-def _key_of(name: str, options: dict[str, Any]) -> tuple[object, ...]:
+def _key_of(name: str, options: Options) -> tuple[object, ...]:
     # Two queues with the same name are equal, and the header "origin" names the process.
     return name, id(options.get("queue")), str(options.get("priority")), os.getpid()

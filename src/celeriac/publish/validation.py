@@ -1,5 +1,6 @@
 """Checks on outgoing tasks: their validity and size, and the encryption and signing that the plan specifies."""
 
+from collections.abc import Mapping
 from typing import Any
 
 from kombu.exceptions import DecodeError, EncodeError
@@ -29,8 +30,11 @@ from celeriac.plan.brokers import connection_capabilities
 from celeriac.runtime import sending_settings
 from celeriac.security import MessageGuard
 
+#: A serialized body, its content type and its encoding.
+type _Encoded = tuple[str | bytes, str, str]
 
-def is_task_message(body: Any, headers: dict[str, Any]) -> bool:
+
+def is_task_message(body: object, headers: Mapping[str, object]) -> bool:
     """Return whether a message is a task in either protocol, as opposed to an event, a command or a reply."""
     return "task" in headers or (isinstance(body, dict) and "task" in body and "id" in body)
 
@@ -119,13 +123,13 @@ class ValidatingProducer(Producer):
 
     def encode(
         self,
-        body: Any,
-        serializer: Any = None,
-        content_type: Any = None,
-        content_encoding: Any = None,
-        compression: Any = None,
-        headers: Any = None,
-    ) -> Any:
+        body: object,
+        serializer: str | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        compression: str | None = None,
+        headers: dict[str, object] | None = None,
+    ) -> _Encoded:
         headers = {} if headers is None else headers
         is_task = not wire.is_dead_letter(headers) and ("task" in headers or is_task_message(body, headers))
         if not is_task:
@@ -180,8 +184,8 @@ def _format_mib(size_bytes: int) -> str:
 
 
 def require_valid_task_before_protection(
-    headers: dict[str, Any], body: Any, serializer: str
-) -> tuple[Any, str, str]:
+    headers: dict[str, object], body: object, serializer: str
+) -> _Encoded:
     """Raise `Unsendable` if workers would reject a task. Producers cannot check it once it is encrypted or stored.
 
     Returns:
@@ -196,7 +200,7 @@ def require_valid_task_before_protection(
     return serialized, content_type, content_encoding
 
 
-def _require_valid_task(headers: dict[str, Any], body: Any, encoded: tuple[Any, str, str]) -> None:
+def _require_valid_task(headers: dict[str, object], body: object, encoded: _Encoded) -> None:
     try:
         validate_task(headers, body, encoded[0])
     except MalformedTask as malformed:
@@ -205,7 +209,7 @@ def _require_valid_task(headers: dict[str, Any], body: Any, encoded: tuple[Any, 
             raise _malformed_task_error(headers, malformed) from malformed
 
 
-def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]) -> bool:
+def _is_valid_as_received(headers: dict[str, object], encoded: _Encoded) -> bool:
     """Validate a task after a round trip, which turns values such as enums and lazy strings into plain ones."""
     serialized, content_type, content_encoding = encoded
     try:
@@ -216,7 +220,7 @@ def _is_valid_as_received(headers: dict[str, Any], encoded: tuple[Any, str, str]
     return True
 
 
-def _require_small_header(headers: dict[str, Any], name: str, max_bytes: int) -> None:
+def _require_small_header(headers: dict[str, object], name: str, max_bytes: int) -> None:
     """Refuse a header that the broker's serializer would fail on, unless its call has been accepted before."""
     try:
         require_within_limits(headers[name], "the header", max_bytes)
@@ -227,7 +231,7 @@ def _require_small_header(headers: dict[str, Any], name: str, max_bytes: int) ->
         raise _malformed_task_error(headers, MalformedTask(f'header "{str(name)[:80]}" {problem}')) from None
 
 
-def _require_valid_id(headers: dict[str, Any]) -> None:
+def _require_valid_id(headers: dict[str, object]) -> None:
     if "task" in headers:
         try:
             require_safe_header(headers, "id")
@@ -235,7 +239,7 @@ def _require_valid_id(headers: dict[str, Any]) -> None:
             raise _malformed_task_error(headers, malformed) from malformed
 
 
-def _explain_encode_error(error: EncodeError, headers: dict[str, Any]) -> None:
+def _explain_encode_error(error: EncodeError, headers: dict[str, object]) -> None:
     """Raise `Unsendable` for a body that is too deep. For an unsupported type, make kombu's own error readable."""
     if isinstance(error.__context__, RecursionError):
         raise _malformed_task_error(
@@ -251,7 +255,7 @@ def _explain_encode_error(error: EncodeError, headers: dict[str, Any]) -> None:
         )
 
 
-def _malformed_task_error(headers: dict[str, Any], error: MalformedTask) -> Unsendable:
+def _malformed_task_error(headers: dict[str, object], error: MalformedTask) -> Unsendable:
     task = str(headers.get("task") or "a task")[:200]
     return Unsendable(
         "SEND-007",

@@ -9,6 +9,7 @@ from celery.app.trace import TraceInfo
 from celery.exceptions import Retry
 
 from celeriac.internals.celery import call_as_task
+from celeriac.protocols import Args, BoundTask, Kwargs
 from celeriac.tasks.backoff import keeping_arguments
 
 #: A task without a retry limit raises `Retry` after this many, so that a test of a permanent fault ends.
@@ -41,7 +42,7 @@ def apply_with_retries(task: Any, args: Any = None, kwargs: Any = None, *more: A
         options = {**call.options, "retries": retries}
 
 
-def _report_retry(task: Any, retry: Retry, args: Any, kwargs: Any) -> None:
+def _report_retry(task: BoundTask, retry: Retry, args: Args, kwargs: Kwargs) -> None:
     """Call `on_retry`, send `task_retry` and log. The tracer skips those if it raises an eager run's `Retry`."""
     call: Any = retry.sig
     request = Context(call.options, id=call.id, task=task.name, args=args or (), kwargs=kwargs or {})

@@ -8,15 +8,15 @@ the end of a replacement, so the replaced task would get no result, or that of o
 from collections.abc import Mapping
 from typing import Any
 
-from celery.canvas import group, maybe_signature
+from celery.canvas import Signature, group, maybe_signature
 from celery.utils.functional import maybe_list
 
 from celeriac.internals.celery import CHAIN, CHORD
 from celeriac.message.canvas import errbacks_of_chord_body
-from celeriac.protocols import BoundTask
+from celeriac.protocols import BoundTask, Options
 
 
-def prepare_chord(chord: Any, options: dict[str, Any]) -> Any:
+def prepare_chord(chord: Any, options: Options) -> Any:
     """Return a chord that ends in a group only if no step follows. The steps that it takes in leave `options`."""
     # Celery stores the rest of a chain in reverse order.
     remaining = list(options.get("chain", chord.options.get("chain")) or ())
@@ -30,7 +30,7 @@ def prepare_chord(chord: Any, options: dict[str, Any]) -> Any:
     return chord
 
 
-def replace_with_one_result(task: BoundTask, sig: Any) -> Any:
+def replace_with_one_result(task: BoundTask, sig: Any) -> object:
     """Call a task's `replace`, after ending the replacement in a task that collects the results of its final group."""
     # Celery does this itself for a plain group.
     if not isinstance(sig, group) and _find_final_group(sig) is not None:
@@ -39,7 +39,7 @@ def replace_with_one_result(task: BoundTask, sig: Any) -> Any:
     return task_class.replace(task, sig)
 
 
-def _find_final_group(signature: Any) -> Any:
+def _find_final_group(signature: Signature) -> Any:
     """Return the group in which a workflow ends, or None."""
     if isinstance(signature, CHORD):
         return _find_final_group(signature.body)
@@ -48,7 +48,7 @@ def _find_final_group(signature: Any) -> Any:
     return signature if isinstance(signature, group) else None
 
 
-def _add_after_final_group(signature: Any, step: Any) -> Any:
+def _add_after_final_group(signature: Signature, step: Signature) -> Any:
     """Return a copy of a workflow in which the final group is the header of a chord whose body is `step`."""
     copy = signature.clone()
     if isinstance(copy, CHORD):
@@ -63,7 +63,7 @@ def _add_after_final_group(signature: Any, step: Any) -> Any:
     return CHORD(copy, step, app=signature.app)
 
 
-def _without_errbacks(signature: Any, errbacks: list[Any]) -> Any:
+def _without_errbacks(signature: Signature, errbacks: list[object]) -> object:
     copy = maybe_signature(signature, clone=True)
     calls = list(map(_describe_call, errbacks))
     if linked := maybe_list(copy.options.get("link_error")):
@@ -71,7 +71,7 @@ def _without_errbacks(signature: Any, errbacks: list[Any]) -> Any:
     return copy
 
 
-def _describe_call(errback: Any) -> object:
+def _describe_call(errback: object) -> object:
     """Return what identifies an errback. That excludes its options, because Celery changes those for a group."""
     if not isinstance(errback, Mapping):
         return errback

@@ -8,6 +8,9 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from typing import Any
 
+from celery import Celery
+from kombu.message import Message
+
 from celeriac.errors import AppError
 from celeriac.internals.celery import task_registry
 
@@ -23,7 +26,7 @@ class _FormerNameLookup(dict[str, Any]):
         registry: Any = super()
         return registry.__missing__(name)
 
-    def get(self, name: str, default: Any = None) -> Any:
+    def get(self, name: str, default: object = None) -> Any:
         try:
             return self[name]
         except KeyError:
@@ -31,11 +34,11 @@ class _FormerNameLookup(dict[str, Any]):
 
 
 @cache
-def _with_lookup(registry_class: type[Any]) -> type[Any]:
+def _with_lookup(registry_class: type) -> type:
     return type(registry_class.__name__, (_FormerNameLookup, registry_class), {})
 
 
-def register_former_names(app: Any, task: str, names: Iterable[str]) -> None:
+def register_former_names(app: Celery, task: str, names: Iterable[str]) -> None:
     """Make each of `names` refer to a task, unless another task has that name."""
     registry = task_registry(app)
     registry_class: Any = type(registry)
@@ -46,13 +49,13 @@ def register_former_names(app: Any, task: str, names: Iterable[str]) -> None:
     registry.current_names.update((name, task) for name in names if name != task)
 
 
-def former_names_of(app: Any) -> Mapping[str, str]:
+def former_names_of(app: Celery) -> Mapping[str, str]:
     """Return the current name for each former name of the app's tasks."""
     registry = app.tasks
     return registry.current_names if isinstance(registry, _FormerNameLookup) else {}
 
 
-def validate_former_names(app: Any) -> None:
+def validate_former_names(app: Celery) -> None:
     """Raise `AppError` unless each former name identifies exactly one task."""
     owners: dict[str, str] = {}
     for task in app.tasks.values():
@@ -82,14 +85,16 @@ def _invalid_name_error(task: str, problem: str, fix: str) -> AppError:
     return AppError("APP-070", f"the former names of {task} {problem}", at=f"the policy of {task}", fix=fix)
 
 
-def add_strategies_for_former_names(app: Any, strategies: dict[str, Any]) -> None:
+def add_strategies_for_former_names(app: Celery, strategies: dict[str, Callable[..., object]]) -> None:
     """Add a message handler for each former name to a consumer's `strategies`."""
     for former, current in former_names_of(app).items():
         if current in strategies and former not in app.tasks:
             strategies[former] = partial(_rename_and_handle, current, strategies[current])
 
 
-def _rename_and_handle(name: str, handle: Callable[..., Any], message: Any, body: Any, *args: Any) -> Any:
+def _rename_and_handle(
+    name: str, handle: Callable[..., object], message: Message, body: Any, *args: object
+) -> object:
     if body is None:
         # Copy the headers, because the signed original is kept for dead letters and deferrals.
         message.headers = {**message.headers, "task": name}

@@ -1,13 +1,17 @@
 """The base class of tasks."""
 
+from collections.abc import Iterable
+from datetime import datetime
 from typing import Any, ClassVar, cast, override
 
 import celery
+from celery.canvas import Signature
+from kombu.messaging import Producer
 
 from celeriac.errors import PayloadError
 from celeriac.lazy_names import loaded_names
 from celeriac.plan import Policy
-from celeriac.protocols import BoundTask
+from celeriac.protocols import Args, BoundTask, Kwargs, Options
 from celeriac.tasks.awaited_sends import warn_if_awaited
 from celeriac.tasks.policy import REQUEST, STRATEGY, set_policy
 from celeriac.tasks.sending import is_plain_call, send_with_policy
@@ -43,7 +47,7 @@ class Task(celery.Task):
 
     @classmethod
     @override
-    def on_bound(cls, app: Any) -> None:
+    def on_bound(cls, app: celery.Celery) -> None:
         """Apply the policy when Celery binds the task to its app."""
         super().on_bound(app)  # type: ignore[no-untyped-call]
         if cls.name:
@@ -52,14 +56,14 @@ class Task(celery.Task):
     @override
     def retry(
         self,
-        args: Any = None,
-        kwargs: Any = None,
+        args: Args | None = None,
+        kwargs: Kwargs | None = None,
         exc: Any = None,
         throw: bool = True,
-        eta: Any = None,
-        countdown: Any = None,
+        eta: datetime | None = None,
+        countdown: float | None = None,
         max_retries: int | None = None,
-        **options: Any,
+        **options: object,
     ) -> Any:
         """Retry the task, as in Celery. The retries before a resumable task's latest progress do not count.
 
@@ -75,7 +79,7 @@ class Task(celery.Task):
 
     @override
     def update_state(
-        self, task_id: str | None = None, state: Any = None, meta: Any = None, **options: Any
+        self, task_id: str | None = None, state: Any = None, meta: object = None, **options: object
     ) -> None:
         """Store the task's state, as in Celery. A task that keeps doing so is not reported as stuck."""
         mark_progress(str(self.request.id or task_id))
@@ -86,14 +90,14 @@ class Task(celery.Task):
     @override
     def apply_async(
         self,
-        args: Any = None,
-        kwargs: Any = None,
+        args: Args | None = None,
+        kwargs: Kwargs | None = None,
         task_id: str | None = None,
-        producer: Any = None,
-        link: Any = None,
-        link_error: Any = None,
+        producer: Producer | None = None,
+        link: Signature | Iterable[Signature] | None = None,
+        link_error: Signature | Iterable[Signature] | None = None,
         shadow: str | None = None,
-        **options: Any,
+        **options: object,
     ) -> Any:
         """Send the task. This accepts all of Celery's arguments, and three more options.
 
@@ -110,7 +114,7 @@ class Task(celery.Task):
             warn_of_script_name(self)
         warn_if_awaited(str(self.name))
 
-        def send(args: Any, kwargs: Any, options: dict[str, Any]) -> Any:
+        def send(args: Args | None, kwargs: Kwargs | None, options: Options) -> Any:
             fast_sender = getattr(self.app.amqp, "fast_sender", None)
             if fast_sender is not None and fast_sender.supports_call(self, options):
                 return fast_sender.send(

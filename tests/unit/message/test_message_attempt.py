@@ -144,6 +144,7 @@ def test_no_other_module_reads_the_counters():
     )
     assert raw_reads(forms) == [1, 2, 3, 4, 5]
     owners = {f"message/{name}.py" for name in ("attempt", "task", "received", "wire")}
+    owners.add("fast_paths/strategy.py")  # It copies Celery's code.
     found = [
         f"{name}:{line}"
         for path in SOURCE.rglob("*.py")

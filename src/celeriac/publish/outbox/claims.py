@@ -9,7 +9,6 @@ import secrets
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from typing import Any
 
 from sqlalchemy import (
     DOUBLE_PRECISION,
@@ -17,6 +16,7 @@ from sqlalchemy import (
     Connection,
     Executable,
     Table,
+    Update,
     case,
     cast,
     func,
@@ -120,5 +120,5 @@ class RowClaims:
         connection.execute(self._update(ids).where(*conditions).values(trouble=self._claim))
         connection.commit()
 
-    def _update(self, ids: Sequence[int]) -> Any:
+    def _update(self, ids: Sequence[int]) -> Update:
         return update(self._table).where(self._table.c.id.in_(ids))

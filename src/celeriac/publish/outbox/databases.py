@@ -82,7 +82,7 @@ def _connect_to_sqlite_file(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(file_uri(path, "rw"), uri=True, timeout=_LOCK_WAIT_S, check_same_thread=False)
 
 
-def _open_sqlite_file(path: Path, connect: Callable[[], Any]) -> OutboxDatabase:
+def _open_sqlite_file(path: Path, connect: Callable[[], object]) -> OutboxDatabase:
     # Opening the file is cheap, and no pooled connection can be inherited by a fork.
     return OutboxDatabase(create_engine("sqlite+pysqlite://", creator=connect, poolclass=NullPool), path)
 

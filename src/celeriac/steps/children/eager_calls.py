@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from celery import states
-from celery.canvas import group
+from celery.canvas import Signature, group
 from celery.utils.serialization import get_pickleable_exception
 
 from celeriac.internals.celery import CHAIN, CHORD
@@ -18,7 +18,7 @@ from celeriac.steps.children.reports import missing_result_error
 RAISED_HERE: ContextVar[list[BaseException] | None] = ContextVar("celeriac-raised-here", default=None)
 
 
-def run_here(part: Any, args: tuple[Any, ...] = ()) -> Any:
+def run_here(part: Signature, args: tuple[object, ...] = ()) -> object:
     """Run a part of a `Workflow`, and return its result. `args` holds the result of the part before it."""
     if not isinstance(part, CHAIN | CHORD | group):
         return _apply(part, args)
@@ -27,7 +27,7 @@ def run_here(part: Any, args: tuple[Any, ...] = ()) -> Any:
     return run_here(*_run_up_to_last(part, args))
 
 
-def gather_here(part: Any, layout: Layout, args: tuple[Any, ...] = ()) -> Any:
+def gather_here(part: Signature, layout: Layout, args: tuple[object, ...] = ()) -> object:
     """Like `run_here`, but return an exception in the place of each result that it has prevented."""
     try:
         if isinstance(layout, int):
@@ -41,15 +41,15 @@ def gather_here(part: Any, layout: Layout, args: tuple[Any, ...] = ()) -> Any:
     return gather_here(last, layout, args)
 
 
-def _fill(layout: Layout, error: Exception) -> Any:
+def _fill(layout: Layout, error: Exception) -> object:
     return map_layout(layout, lambda _: error)
 
 
-def _arguments_of(part: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+def _arguments_of(part: Signature, args: tuple[object, ...]) -> tuple[object, ...]:
     return tuple(part.args) if part.immutable else (*args, *part.args)
 
 
-def _run_up_to_last(part: Any, args: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
+def _run_up_to_last(part: Any, args: tuple[Any, ...]) -> tuple[Signature, tuple[object, ...]]:
     """Run all but the last step of a chain, or the header of a chord. Return what is left, and its arguments."""
     args = _arguments_of(part, args)
     if isinstance(part, CHORD):
@@ -59,7 +59,7 @@ def _run_up_to_last(part: Any, args: tuple[Any, ...]) -> tuple[Any, tuple[Any, .
     return part.tasks[-1], args
 
 
-def _run_members(part: Any, args: tuple[Any, ...]) -> list[Any]:
+def _run_members(part: Any, args: tuple[object, ...]) -> list[object]:
     values, errors = [], []
     for member in part.tasks:
         try:
@@ -71,7 +71,7 @@ def _run_members(part: Any, args: tuple[Any, ...]) -> list[Any]:
     return values
 
 
-def _apply(signature: Any, args: tuple[Any, ...]) -> Any:
+def _apply(signature: Signature, args: tuple[object, ...]) -> object:
     raised: list[BaseException] = []
     token = RAISED_HERE.set(raised)
     try:

@@ -1,7 +1,6 @@
 """The stored result of a `call` that returns its children's exceptions beside their values."""
 
 from collections.abc import Mapping
-from typing import Any
 
 from celeriac.flow.waits.values import StoredValue, ValueCodec
 from celeriac.steps.children.canvas import Layout, map_layout, positions_in
@@ -29,7 +28,7 @@ def encode_partial_result(
     return codec.encode([layout, ordered, classes, failures], name)
 
 
-def decode_partial_result(codec: ValueCodec, name: str, stored: StoredValue) -> Any:
+def decode_partial_result(codec: ValueCodec, name: str, stored: StoredValue) -> object:
     """Return the result of a call, with an exception in the place of each child that has not succeeded."""
     layout, ordered, classes, failures = codec.decode(stored, name)
     outcomes = dict(zip(positions_in(layout), ordered, strict=True))

@@ -77,7 +77,7 @@ def _classes_of(error: BaseException) -> list[str]:
     return [reference_to(kind) for kind in type(error).__mro__ if issubclass(kind, BaseException)]
 
 
-def _describe(codec: ValueCodec, error: BaseException, *enclosing: BaseException) -> dict[str, Any]:
+def _describe(codec: ValueCodec, error: BaseException, *enclosing: BaseException) -> dict[str, object]:
     def is_storable(value: object) -> bool:
         try:
             codec.decode(codec.encode(value, "attribute"), "attribute")

@@ -6,7 +6,7 @@ sleep does.
 
 import time
 from contextlib import suppress
-from typing import Any, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from celeriac.errors import BrokerError, CoordinationError, SecurityError
 from celeriac.flow import FlowControl
@@ -29,7 +29,7 @@ class _WakingControl(Protocol):
     def make_due(self, task_id: str) -> None: ...
 
 
-def is_wakeable(request: Any) -> bool:
+def is_wakeable(request: object) -> bool:
     """Return whether a cancellation must end the delay of a request's retry."""
     return bool(vars(request).get(WAKEABLE_FIELD))
 

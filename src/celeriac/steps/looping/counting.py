@@ -5,7 +5,6 @@ loop handles items, it therefore stores a *horizon*: a key that it has read, and
 """
 
 from collections.abc import Sequence
-from typing import Any
 
 from celeriac.steps.looping.keyed_reader import KeyedReader
 from celeriac.steps.looping.position import Position
@@ -18,11 +17,11 @@ class Horizon:
     def __init__(self, steps: ResumableRun, position: Position, reader: KeyedReader) -> None:
         self._steps, self._position, self._reader = steps, position, reader
         entry = position.entry
-        self._key: Any = entry.horizon and steps.codec.decode(entry.horizon, entry.name)
+        self._key: object = entry.horizon and steps.codec.decode(entry.horizon, entry.name)
         #: The count and the key of the last item that the body was given, once this run has moved the horizon.
-        self._begun: tuple[int, Any] | None = None
+        self._begun: tuple[int, object] | None = None
 
-    async def cover(self, keys: Sequence[Any], following: Any) -> bool:
+    async def cover(self, keys: Sequence[object], following: object) -> bool:
         """Move the horizon beyond the items that the body is about to get, and return whether it must be stored.
 
         `following` is the next key, or None.
@@ -49,7 +48,7 @@ class Horizon:
         entry = self._position.entry
         self._position.note(done=max(entry.done, entry.expected))
 
-    def _note(self, expected: int, key: Any, **fields: Any) -> None:
+    def _note(self, expected: int, key: object, **fields: object) -> None:
         horizon = self._steps.codec.encode(key, self._position.entry.name)
         self._position.note(expected=expected, horizon=horizon, **fields)
         self._key = key

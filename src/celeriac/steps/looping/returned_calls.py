@@ -2,7 +2,6 @@
 
 from collections import UserList
 from types import GeneratorType
-from typing import Any
 
 from celery.canvas import Signature
 from msgspec.structs import replace
@@ -75,10 +74,10 @@ class ReturnedCall:
         await call_signature(mode, steps.session.run.task.app.signature(fields), name)
 
 
-def _as_plain_data(value: Any) -> Any:
+def _as_plain_data(value: object) -> object:
     """Replace the lazy lists in which a group keeps the members that a generator has yielded."""
     if isinstance(value, Signature):
-        fields: dict[str, Any] = dict(value)
+        fields: dict[str, object] = dict(value)
         if value.subtask_type:
             fields["kwargs"] = {name: _as_plain_data(part) for name, part in value.kwargs.items()}
         return fields

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import pairwise
 from types import CodeType, FrameType
-from typing import Any
 
 #: The frames from here on belong to the worker, an event loop or a thread, and not to the task.
 _CALLERS_OF_TASKS = ("celeriac.tasks.running", "asyncio.events", "concurrent.futures.thread", "threading")
@@ -45,7 +44,7 @@ def is_in_finally() -> bool:
     return any(map(_is_at_finally, _frames_of_task()))
 
 
-def is_awaiting_in_finally(task: asyncio.Task[Any]) -> bool:
+def is_awaiting_in_finally(task: asyncio.Task[object]) -> bool:
     """Return whether another asyncio task is suspended in a `finally` block."""
     graph = asyncio.capture_call_graph(task)
     frames = [] if graph is None else [entry.frame for entry in graph.call_stack]

@@ -101,7 +101,7 @@ class SqlAlchemyWork:
     """
 
     def __init__(self) -> None:
-        self._users: WeakKeyDictionary[Any, Scope | None] = WeakKeyDictionary()
+        self._users: WeakKeyDictionary[object, Scope | None] = WeakKeyDictionary()
         self._lock = threading.Lock()
 
     def add(self, session_or_transaction: object) -> None:

@@ -29,7 +29,7 @@ _HELD_SLOT = (
 )
 
 
-async def wait_for_result(result: Any, timeout_s: float | None) -> str | None:
+async def wait_for_result(result: AsyncResult, timeout_s: float | None) -> str | None:
     """Wait until a result is ready. After the timeout, describe the problem instead. A task warns of a long wait."""
     run = CURRENT_RUN.get()
     warning = None
@@ -57,7 +57,9 @@ async def wait_for_result(result: Any, timeout_s: float | None) -> str | None:
     return None
 
 
-async def wait_until_ready(result: Any, is_ready: Callable[[], Awaitable[bool]] | None = None) -> None:
+async def wait_until_ready(
+    result: AsyncResult, is_ready: Callable[[], Awaitable[bool]] | None = None
+) -> None:
     """Return once `result.get()` would no longer block.
 
     Redis and PostgreSQL notify the caller. Other backends, and the results of groups, are polled.
