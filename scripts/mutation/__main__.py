@@ -43,7 +43,7 @@ CONTRACT_TESTS = (
 INTEGRATION_TESTS = (
     "idempotency_keys",
     "outbox",
-    "outbox_claims",
+    "outbox_leases",
     "outbox_transactions",
     "sending_many",
     "sending_outages",

@@ -27,8 +27,8 @@ from celeriac.flow.messages import decode_stored_message
 from celeriac.flow.waits.dependencies import parse_dependency_header_item
 from celeriac.message import TaskMessage
 from celeriac.message.dependencies import split_event
-from celeriac.steps.journals.claimed_journal import ClaimedJournal
 from celeriac.steps.journals.documents import JournalStore
+from celeriac.steps.journals.owned_journal import OwnedJournal
 from celeriac.tasks import deferring
 from celeriac.worker.revoking import was_revoked_earlier
 
@@ -73,7 +73,7 @@ class Storm:
 
     @contextmanager
     def _disturbing_suspension(self, fault) -> Iterator[None]:
-        real_write = ClaimedJournal.write
+        real_write = OwnedJournal.write
         real_forward = deferring.forward
 
         def write(journal, *args, **changes):
@@ -92,7 +92,7 @@ class Storm:
             if is_parking and fault == "parked without reply":
                 raise OUTAGE
 
-        with patch.object(ClaimedJournal, "write", write), patch.object(deferring, "forward", forward):
+        with patch.object(OwnedJournal, "write", write), patch.object(deferring, "forward", forward):
             yield
 
     def advance(self, fault_rate: float = 0.0) -> bool:

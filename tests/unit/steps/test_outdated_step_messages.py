@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from applications.inline_shop import MakeShop
 from celeriac.message import TaskMessage, wire
-from celeriac.steps.journals.claiming import DeliveredCall, claim
 from celeriac.steps.journals.documents import JournalStore
+from celeriac.steps.journals.ownership import DeliveredCall, take_over
 
 
 def delivery(
@@ -20,11 +20,11 @@ def delivery(
 
 
 @pytest.mark.parametrize("counter", ["retries", "suspensions", "deferrals"])
-def test_earlier_message_does_not_claim_the_journal(make_shop: MakeShop, counter: str) -> None:
+def test_earlier_message_does_not_take_over_the_journal(make_shop: MakeShop, counter: str) -> None:
     store = JournalStore(make_shop().flow.context)
-    journal = claim(store, delivery(None), "first").slot.head.id
-    assert claim(store, delivery(journal, **{counter: 2}), "current").verdict == "run"
-    assert claim(store, delivery(journal, **{counter: 1}), "late").verdict == "outdated"
+    journal = take_over(store, delivery(None), "first").slot.head.id
+    assert take_over(store, delivery(journal, **{counter: 2}), "current").verdict == "run"
+    assert take_over(store, delivery(journal, **{counter: 1}), "late").verdict == "outdated"
     assert [slot.head.owner for slot in store.slots("order") if slot.head] == ["current"]
 
 
@@ -52,6 +52,6 @@ def test_finished_journal_is_found_only_by_a_copy_of_its_call(
     make_shop: MakeShop, first: DeliveredCall, later: DeliveredCall, verdict: str
 ) -> None:
     store = JournalStore(make_shop().flow.context)
-    slot = claim(store, first, "first").slot
+    slot = take_over(store, first, "first").slot
     store.write(slot, replace(slot.head, state="finished"))
-    assert claim(store, later, "later").verdict == verdict
+    assert take_over(store, later, "later").verdict == verdict

@@ -19,8 +19,8 @@ from celeriac.flow.interventions.revocations import read_ending
 from celeriac.message import wire
 from celeriac.message.task import epoch_seconds
 from celeriac.records import Letter
-from celeriac.steps.journals.claiming import DeliveredCall, find_journal
 from celeriac.steps.journals.documents import JournalStore
+from celeriac.steps.journals.ownership import DeliveredCall, find_journal
 
 _MAX_SKIPPED_GENERATIONS = 1000
 _HIGHEST_COUNT = 10**14

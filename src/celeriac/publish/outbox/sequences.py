@@ -1,6 +1,6 @@
 """Keeps relays from passing each other within a key.
 
-Each relay claims the rows that no other holds. If one had claimed an account's first call and another its second, the
+Each relay leases the rows that no other holds. If one had leased an account's first call and another its second, the
 second could take the account's turn first. So a row waits while the table has an earlier row of the same sequence.
 """
 
@@ -23,7 +23,7 @@ _MAX_EARLIER_ROWS = 1000
 def find_overtaking_rows(
     outbox: Outbox, send: StoredMessageSender, records: Sequence[SpoolRecord]
 ) -> set[int]:
-    """Return the numbers of those claimed rows that follow a row of their sequence that this relay does not hold."""
+    """Return the numbers of those leased rows that follow a row of their sequence that this relay does not hold."""
     own = {record.number: sequence for record in records if (sequence := _sequence_of(send.app, record))}
     if not own:
         return set()

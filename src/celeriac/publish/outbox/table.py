@@ -53,7 +53,7 @@ def _outbox_columns_except_id() -> list[Column[Any]]:
         # Both are null for a task-sent event.
         Column("task", Text),
         Column("task_id", Text),
-        # The error, if the row is quarantined, or the claim of the process that is publishing it.
+        # The error, if the row is quarantined, or the lease of the process that is publishing it.
         Column("trouble", Text),
         Column("payload", LargeBinary, nullable=False),
     ]

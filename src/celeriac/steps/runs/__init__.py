@@ -1,1 +1,1 @@
-"""One run of a resumable task, from claiming its journal until it ends, stops or is suspended."""
+"""One run of a resumable task, from taking over its journal until it ends, stops or is suspended."""

@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.flow.waits.values import ValueCodec
-from celeriac.steps.journals.claimed_journal import ClaimedJournal
 from celeriac.steps.journals.documents import Entry
+from celeriac.steps.journals.owned_journal import OwnedJournal
 from celeriac.steps.journals.stored_errors import (
     encode_failure,
     mark_as_handled,
@@ -53,7 +53,7 @@ _SEEN: ContextVar[tuple[_Pending, ...]] = ContextVar("celeriac-seen-failures", d
 class FailedSteps:
     """The failed attempts of one run's steps. It only notes entries, and its caller writes them."""
 
-    def __init__(self, journal: ClaimedJournal, codec: ValueCodec) -> None:
+    def __init__(self, journal: OwnedJournal, codec: ValueCodec) -> None:
         self._journal, self._codec = journal, codec
         self._attempts: Counter[str] = Counter()
         self._pending: dict[str, _Pending] = {}

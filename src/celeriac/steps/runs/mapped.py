@@ -57,7 +57,7 @@ def note_finished_items(run: TaskRun, done: int, total: int, value: object | Non
     steps = steps_of(run)
     if steps is None:
         return
-    steps.session.claim()
+    steps.session.take_over()
     if not steps.session.journal_is_ours:
         return
     entry = steps.journal.find(FINISHED_ITEMS) or steps.new_entry(FINISHED_ITEMS, "each")

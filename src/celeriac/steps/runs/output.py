@@ -21,8 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.steps.digests import comparable, short_digest
-from celeriac.steps.journals.claimed_journal import ClaimedJournal
 from celeriac.steps.journals.documents import Entry, Output, Ranges
+from celeriac.steps.journals.owned_journal import OwnedJournal
 
 if TYPE_CHECKING:
     from celeriac.steps.runs.scopes import Scope
@@ -77,8 +77,8 @@ class WrittenValues:
         self._releases: dict[str, int] = {}
         self._lock, self._identity = threading.Lock(), object()
 
-    def load(self, journal: ClaimedJournal) -> None:
-        """Continue from the checkpoints of a journal that has just been claimed."""
+    def load(self, journal: OwnedJournal) -> None:
+        """Continue from the checkpoints of a journal that has just been taken over."""
         self.is_tracked = journal.head.tracks_output
         entries = (*journal.settled_entries(), *journal.open_entries()) if self.is_tracked else ()
         outputs = [entry.output for entry in entries if entry.output]
@@ -149,7 +149,7 @@ class WrittenValues:
         latest = {outer: name for outer, name in self._latest_steps().items() if path.startswith(outer)}
         _LATEST.set((self._identity, latest | {path: scope.name}))
 
-    def restart(self, scope: Scope, journal: ClaimedJournal) -> None:
+    def restart(self, scope: Scope, journal: OwnedJournal) -> None:
         """Withdraw what the failed attempts at a step have written, because its work is about to begin."""
         if not self.serial:
             return
@@ -176,7 +176,7 @@ class WrittenValues:
         return replace(entry, output=None if output == Output() else output)
 
     def commit(
-        self, entry: Entry, scope: Scope, journal: ClaimedJournal, drop: Callable[[Entry], bool]
+        self, entry: Entry, scope: Scope, journal: OwnedJournal, drop: Callable[[Entry], bool]
     ) -> Entry:
         """Return the entry for a finished step or item, with its values and those of the entries that it drops."""
         if not self.serial:

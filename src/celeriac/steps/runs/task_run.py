@@ -12,7 +12,7 @@ from celeriac.flow.identity import digest_of_arguments
 from celeriac.internals.celery import EncodedBody
 from celeriac.message.received import running_message
 from celeriac.protocols import Args, BoundTask, Kwargs
-from celeriac.steps.journals.claiming import DeliveredCall
+from celeriac.steps.journals.ownership import DeliveredCall
 from celeriac.steps.runs.state import RunState
 
 if TYPE_CHECKING:

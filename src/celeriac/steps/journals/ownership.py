@@ -4,8 +4,8 @@ A message that names its journal is trusted, whatever its task name and argument
 sent before the first step cannot name one, so the journal's id derives from the name of its call.
 
 A journal passes only to a strictly later message of its call. A run that has lost its journal can therefore
-acknowledge its own message, because the later one exists. A redelivered message is not later, so it does not claim:
-it sends the task again, which also resets the broker's crash count.
+acknowledge its own message, because the later one exists. A redelivered message is not later, so it sends the task
+again, which also resets the broker's crash count.
 """
 
 from collections.abc import Mapping, Sequence
@@ -104,12 +104,12 @@ class _Worth(IntEnum):
     UNFINISHED = auto()
 
 
-class Claim(NamedTuple):
-    """The result of `claim`.
+class Takeover(NamedTuple):
+    """The result of `take_over`.
 
     Attributes:
         finished: The journal's finished entries, if the task may run.
-        awaited: The documents that the claim has read for the task's wait.
+        awaited: The documents that the takeover has read for the task's wait.
     """
 
     verdict: Verdict
@@ -129,27 +129,27 @@ def find_journal(slots: list[Slot], delivery: DeliveredCall) -> Slot | None:
     return max(matching, key=lambda pair: pair[0])[1] if matching else None
 
 
-def claim(store: JournalStore, delivery: DeliveredCall, owner: str) -> Claim:
-    """Claim a message's journal for the run `owner`, or start one. After an error, it can be called again."""
+def take_over(store: JournalStore, delivery: DeliveredCall, owner: str) -> Takeover:
+    """Take over a message's journal for the run `owner`, or start one. After an error, it can be called again."""
     while True:
         slots = store.slots(delivery.message.id)
         store.synchronize()
         # An earlier call may have taken effect without a reply.
         own = next((slot for slot in slots if slot.head and slot.head.owner == owner), None)
         if own is not None and own.head is not None:
-            return Claim("run", own, store.finished_entries(own.head))
+            return Takeover("run", own, store.finished_entries(own.head))
         slot = find_journal(slots, delivery)
-        claimed = (
+        taken = (
             _start(store, slots, delivery, owner) if slot is None else _continue(store, slot, delivery, owner)
         )
-        if claimed is not None:
-            return claimed
+        if taken is not None:
+            return taken
 
 
-def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owner: str) -> Claim | None:
+def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owner: str) -> Takeover | None:
     message, now = delivery.message, store.now()
     if message.resume is not None and message.rewind != START:
-        return Claim("missing", Slot(""), [])
+        return Takeover("missing", Slot(""), [])
     journal_id = delivery.journal_id or uuid4().hex
     slot = min(slots, key=lambda slot: _worth_of(slot.head, journal_id))
     is_cancelled = slot.head is not None and slot.head.id == journal_id
@@ -181,7 +181,7 @@ def _start(store: JournalStore, slots: list[Slot], delivery: DeliveredCall, owne
         emit("tasks", "steps.from_start", task=message.name, task_id=message.id)
     if slot.head is not None:
         store.expire_segments(slot.head)
-    return Claim("run", written, [])
+    return Takeover("run", written, [])
 
 
 def _worth_of(head: Head | None, journal_id: str) -> tuple[_Worth, float]:
@@ -194,16 +194,16 @@ def _worth_of(head: Head | None, journal_id: str) -> tuple[_Worth, float]:
     return _Worth.UNFINISHED, head.checkpoint_at
 
 
-def _continue(store: JournalStore, slot: Slot, delivery: DeliveredCall, owner: str) -> Claim | None:
+def _continue(store: JournalStore, slot: Slot, delivery: DeliveredCall, owner: str) -> Takeover | None:
     head = slot.head
     attempt = Attempt.of(delivery.message)
     assert head is not None
     is_new_replay = attempt.generation > head.attempt.generation
     rewind = delivery.message.rewind if is_new_replay else None
     if head.state == "cancelled":
-        return Claim("cancelled", slot, [])
+        return Takeover("cancelled", slot, [])
     if attempt < head.attempt:
-        return Claim("outdated", slot, [])
+        return Takeover("outdated", slot, [])
     is_early_retry = delivery.message.resume is None and attempt.retries > head.attempt.retries
     if is_early_retry and head.cause == SENT_AGAIN:
         # The task has sent its retry before its first step and has then returned, so it wants to repeat its work.
@@ -211,16 +211,16 @@ def _continue(store: JournalStore, slot: Slot, delivery: DeliveredCall, owner: s
     if head.state == "finished" and rewind is None:
         finished = store.finished_entries(head)
         _require_readable_names(head, finished)
-        return Claim("replay", slot, finished)
+        return Takeover("replay", slot, finished)
     # A redelivery that had to wait for a permit is later than the head, but still has the crash count.
     differs_only_in_deferrals = attempt._replace(deferrals=head.attempt.deferrals) == head.attempt
     is_deferred_redelivery = differs_only_in_deferrals and delivery.crashes
     if attempt == head.attempt or (is_deferred_redelivery and head.has_progressed):
-        return Claim("resend", slot, [])
+        return Takeover("resend", slot, [])
 
     finished = store.finished_entries(head)
     now = store.now()
-    claimed = replace(
+    taken = replace(
         head,
         fingerprint=delivery.fingerprints[0],
         forgiven=0 if is_new_replay else head.forgiven,
@@ -236,31 +236,31 @@ def _continue(store: JournalStore, slot: Slot, delivery: DeliveredCall, owner: s
     if is_new_replay or head.fingerprint not in delivery.fingerprints:
         # An operator or a retry may have removed items from a list.
         unfinished = (entry if entry.horizon else replace(entry, expected=0) for entry in head.unfinished)
-        claimed = replace(claimed, unfinished=tuple(unfinished))
+        taken = replace(taken, unfinished=tuple(unfinished))
     if is_new_replay:  # It waits again.
-        claimed = replace(claimed, unfinished=tuple(it for it in claimed.unfinished if not it.is_timeout))
+        taken = replace(taken, unfinished=tuple(it for it in taken.unfinished if not it.is_timeout))
     if rewind is not None:
         finished = _entries_before(rewind, finished, head.unfinished)
-        claimed = replace(
-            claimed,
+        taken = replace(
+            taken,
             epoch=head.epoch + 1,
             segments=0,
             recent=tuple(finished),
             unfinished=(),
             is_cancelling=False,
         )
-    _require_readable_names(claimed, finished)
+    _require_readable_names(taken, finished)
     awaited: Mapping[str, VersionedValue | None] = {}
-    if keys := store.awaited_keys(claimed):
-        written, reply = store.commit(slot, claimed, Change(reads=keys))
+    if keys := store.awaited_keys(taken):
+        written, reply = store.commit(slot, taken, Change(reads=keys))
         awaited = reply.documents
     else:
-        written = store.write(slot, claimed)
+        written = store.write(slot, taken)
     if written is None:
         return None
     if rewind is not None:
         store.expire_segments(head)
-    return Claim("run", written, finished, awaited)
+    return Takeover("run", written, finished, awaited)
 
 
 def _require_readable_names(head: Head, finished: Sequence[Entry]) -> None:

@@ -10,7 +10,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac.coordination import Change, Committed, VersionedValue
-from celeriac.steps.journals.claiming import Claim
 from celeriac.steps.journals.documents import (
     KEPT_AFTER_RETURN,
     KEPT_AFTER_SENDS,
@@ -19,6 +18,7 @@ from celeriac.steps.journals.documents import (
     JournalStore,
     Slot,
 )
+from celeriac.steps.journals.ownership import Takeover
 
 
 class JournalLost(Exception):
@@ -34,8 +34,8 @@ class _Attachment(NamedTuple):
     instead: Callable[[], None] | None
 
 
-class ClaimedJournal:
-    """The entries of a claimed journal. Reading and noting make no request, and are safe during a write.
+class OwnedJournal:
+    """The entries of a journal that a run owns. Reading and noting make no request, and are safe during a write.
 
     Attributes:
         is_writable: False if the task has returned before, or another run has taken the journal.
@@ -44,19 +44,19 @@ class ClaimedJournal:
         unreached: The names of their steps that this run has yet to reach.
     """
 
-    def __init__(self, store: JournalStore, claim: Claim) -> None:
-        self._store, self._slot = store, claim.slot
-        self.is_writable = claim.verdict == "run"
-        has_work = claim.finished or not all(entry.is_failure for entry in self.head.unfinished)
+    def __init__(self, store: JournalStore, takeover: Takeover) -> None:
+        self._store, self._slot = store, takeover.slot
+        self.is_writable = takeover.verdict == "run"
+        has_work = takeover.finished or not all(entry.is_failure for entry in self.head.unfinished)
         self.is_fresh = self.is_writable and not has_work
-        self.earlier_entries = (*claim.finished, *self.head.unfinished)
+        self.earlier_entries = (*takeover.finished, *self.head.unfinished)
         self.unreached = {entry.step for entry in self.earlier_entries}
-        self._settled = {entry.name: entry for entry in claim.finished}
+        self._settled = {entry.name: entry for entry in takeover.finished}
         self._open = {entry.name: entry for entry in self.head.unfinished}
-        self._settled_bytes = sum(entry.size for entry in claim.finished)
+        self._settled_bytes = sum(entry.size for entry in takeover.finished)
         self._next_order = max((entry.order + 1 for entry in self.earlier_entries), default=0)
         self._has_had_calls = False
-        self._awaited = dict(claim.awaited)
+        self._awaited = dict(takeover.awaited)
         self._attachments: dict[str, _Attachment] = {}
         self._lock = threading.Lock()
 
@@ -127,7 +127,7 @@ class ClaimedJournal:
                 self._open.pop(name, None)
 
     def pop_awaited(self, keys: Sequence[str]) -> list[VersionedValue | None] | None:
-        """Return documents as the claim has read them, or None if it has not, or if they have been returned before."""
+        """Return documents as the takeover has read them, or None if it has not, or if they were returned before."""
         with self._lock:
             return [self._awaited.pop(key) for key in keys] if self._awaited.keys() >= set(keys) else None
 

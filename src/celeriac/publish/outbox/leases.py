@@ -1,7 +1,7 @@
-"""Claims on the rows of a PostgreSQL outbox, which exclude other processes without an open transaction.
+"""Leases on the rows of a PostgreSQL outbox, which exclude other processes without an open transaction.
 
 Publishing needs further connections, often to the same database. If relays held row locks meanwhile, they could occupy
-all of a pooler's connections and wait for each other. A claim is stored in the column `trouble`, so it needs no
+all of a pooler's connections and wait for each other. A lease is stored in the column `trouble`, so it needs no
 migration of the application's table, and earlier releases skip the row. It expires on the server's clock.
 """
 
@@ -27,8 +27,8 @@ from sqlalchemy import (
 
 from celeriac.system.loops import BackgroundLoop
 
-#: How long the rows of a process that has died or been cut off stay claimed.
-CLAIM_S = 10.0
+#: How long the rows of a process that has died or been cut off stay leased.
+LEASE_S = 10.0
 _PREFIX = "being published until "
 #: What a holder leaves in a row that it has taken over, because the earlier holder may still publish it.
 LAPSED = f"{_PREFIX}0 by nobody"
@@ -40,15 +40,15 @@ def quarantine_error(table: Table) -> ColumnElement[str | None]:
     return case((~table.c.trouble.startswith(_PREFIX), table.c.trouble))
 
 
-class RowClaims:
-    """One holder's claims on the rows of an outbox table.
+class RowLeases:
+    """One holder's leases on the rows of an outbox table.
 
     Args:
         table: The table.
         connect: Lends a connection to its database.
 
     Attributes:
-        unshared: The rows of the last claim that no other holder had before it, or has taken over since.
+        unshared: The rows of the last lease that no other holder had before it, or has taken over since.
     """
 
     def __init__(self, table: Table, connect: Callable[[], AbstractContextManager[Connection]]) -> None:
@@ -56,34 +56,34 @@ class RowClaims:
         self._connect = connect
         suffix = f" by {secrets.token_hex(8)}"
         self._is_own = table.c.trouble.endswith(suffix)
-        self._claim = func.concat(_PREFIX, _NOW + CLAIM_S, suffix)
+        self._lease = func.concat(_PREFIX, _NOW + LEASE_S, suffix)
         self.unshared: set[int] = set()
         # A renewal and a release could otherwise deadlock on the rows.
         self._lock = threading.Lock()
 
     @property
-    def is_claimable(self) -> ColumnElement[bool]:
-        """The condition for a row that is neither quarantined nor claimed by another holder."""
+    def is_leasable(self) -> ColumnElement[bool]:
+        """The condition for a row that is neither quarantined nor leased by another holder."""
         trouble = self._table.c.trouble
         expires_at = cast(func.split_part(trouble, " ", 4), DOUBLE_PRECISION)
         is_lapsed = case((trouble.startswith(_PREFIX), or_(self._is_own, expires_at < _NOW)), else_=False)
         return or_(trouble.is_(None), is_lapsed)
 
-    def claim(self, connection: Connection, ids: Sequence[int]) -> None:
-        """Claim rows that the connection has locked, and commit."""
+    def lease(self, connection: Connection, ids: Sequence[int]) -> None:
+        """Lease rows that the connection has locked, and commit."""
         if ids:
             self.unshared = self._find(connection, ids, self._table.c.trouble.is_(None))
-            self._set_claim(connection, ids)
+            self._set_lease(connection, ids)
 
     @contextmanager
     def keep(self, ids: Sequence[int]) -> Iterator[list[Executable]]:
-        """Renew the claims until the block ends. Then run the statements that it has added, and release the rest."""
+        """Renew the leases until the block ends. Then run the statements that it has added, and release the rest."""
         changes: list[Executable] = []
-        interval_s = CLAIM_S / 4
+        interval_s = LEASE_S / 4
         renewal = BackgroundLoop(
-            "outbox-claim", lambda: self._renew(ids), interval_s, first_delay_s=interval_s
+            "outbox-lease", lambda: self._renew(ids), interval_s, first_delay_s=interval_s
         )
-        # No thread can be started while the interpreter is shutting down, which takes less than a claim.
+        # No thread can be started while the interpreter is shutting down, which takes less than a lease.
         with suppress(RuntimeError):
             renewal.start()
         try:
@@ -99,7 +99,7 @@ class RowClaims:
                 connection.commit()
 
     def commit_change(self, change: Executable) -> None:
-        """Change claimed rows now. A row that this deletes counts as shared afterwards."""
+        """Change leased rows now. A row that this deletes counts as shared afterwards."""
         with self._lock, self._connect() as connection:
             connection.execute(change)
             connection.commit()
@@ -110,14 +110,14 @@ class RowClaims:
 
     def _renew(self, ids: Sequence[int]) -> None:
         with self._lock, self._connect() as connection:
-            self._set_claim(connection, ids, self._is_own)
+            self._set_lease(connection, ids, self._is_own)
 
-    def _set_claim(
+    def _set_lease(
         self, connection: Connection, ids: Sequence[int], *conditions: ColumnElement[bool]
     ) -> None:
-        # Like a lock, a claim does not have to survive a crash of the server.
+        # Like a lock, a lease does not have to survive a crash of the server.
         connection.exec_driver_sql("SET LOCAL synchronous_commit = off")
-        connection.execute(self._update(ids).where(*conditions).values(trouble=self._claim))
+        connection.execute(self._update(ids).where(*conditions).values(trouble=self._lease))
         connection.commit()
 
     def _update(self, ids: Sequence[int]) -> Update:

@@ -18,7 +18,7 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.flow.permits.reserving import PermitReserver
 from celeriac.plan import Plan, Policy, Queue
 from celeriac.publish.draining import make_stored_message_sender
-from celeriac.publish.outbox import claims
+from celeriac.publish.outbox import leases
 from celeriac.publish.outbox import relay as relays_module
 from celeriac.publish.outbox.relay import OutboxRelay, drain_outbox
 from celeriac.publish.outbox.store import Outbox
@@ -52,7 +52,7 @@ def stage_tasks(url: str, folder: Path, count: int) -> Plan:
 def relays(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Outbox, Outbox]]:
-    monkeypatch.setattr(claims, "CLAIM_S", 600.0)
+    monkeypatch.setattr(leases, "LEASE_S", 600.0)
     plan = stage_tasks(postgres_url, tmp_path, 3)
     with closing(Outbox(plan)) as first, closing(Outbox(plan)) as second:
         yield first, second
@@ -72,7 +72,7 @@ def test_relay_publishes_through_a_pooler_with_one_server_connection(
             assert drain_outbox(outbox, make_stored_message_sender(app)) == (3, False)
 
 
-def test_claimed_rows_are_skipped_but_still_count_as_pending(relays: tuple[Outbox, Outbox]) -> None:
+def test_leased_rows_are_skipped_but_still_count_as_pending(relays: tuple[Outbox, Outbox]) -> None:
     first, second = relays
     with first.lock_pending_rows(0, 2):
         assert lockable_rows(second) == [3]
@@ -82,10 +82,10 @@ def test_claimed_rows_are_skipped_but_still_count_as_pending(relays: tuple[Outbo
     assert lockable_rows(second) == [2, 3]
 
 
-def test_claim_is_renewed_until_its_holder_vanishes(
+def test_lease_is_renewed_until_its_holder_vanishes(
     postgres_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(claims, "CLAIM_S", 0.4)
+    monkeypatch.setattr(leases, "LEASE_S", 0.4)
     plan = stage_tasks(postgres_url, tmp_path, 1)
     with (
         closing(Outbox(plan)) as first,
@@ -94,9 +94,9 @@ def test_claim_is_renewed_until_its_holder_vanishes(
         first.lock_pending_rows(0, 10),
     ):
         query = "SELECT trouble FROM celeriac.celeriac_staged"
-        claim = observer.execute(query).fetchone()
-        eventually(lambda: observer.execute(query).fetchone() != claim)
-        monkeypatch.setattr(claims.RowClaims, "_renew", lambda *_: None)
+        lease = observer.execute(query).fetchone()
+        eventually(lambda: observer.execute(query).fetchone() != lease)
+        monkeypatch.setattr(leases.RowLeases, "_renew", lambda *_: None)
         eventually(lambda: lockable_rows(second) == [1])
 
 
@@ -129,7 +129,7 @@ def test_row_stays_shared_after_the_relay_that_took_it_over_has_given_it_back(
         assert lockable_rows(other) == lockable_rows(other) == [1, 3]
         assert [other.was_shared(number) for number in (1, 3)] == [True, False]
     assert [frozen.was_shared(number) for number in (1, 2)] == [True, False]
-    assert (other.last_claimed_row(), other.stats().tasks, other.stats().aside) == (None, 3, 0)
+    assert (other.last_leased_row(), other.stats().tasks, other.stats().aside) == (None, 3, 0)
 
 
 @pytest.fixture
@@ -238,7 +238,7 @@ def test_an_exiting_process_finishes_its_send_and_starts_no_other(
 
     monkeypatch.setattr(relay._send._publisher, "send_stored_messages", publish_during_exit)
     monkeypatch.setattr(relays_module, "_BATCH_SIZES", {True: 1, False: 20})
-    monkeypatch.setattr(relays_module, "CLAIM_S", 600.0)
+    monkeypatch.setattr(relays_module, "LEASE_S", 600.0)
     with ThreadPoolExecutor() as pool, closing(Outbox(ledger.celeriac.plan)) as outbox:
         pool.submit(relay._publish_pending_rows)
         assert has_started.wait(60)
@@ -261,7 +261,7 @@ def test_a_relay_names_the_ordered_call_that_a_dead_one_may_have_sent(
     with closing(Outbox(ledger.celeriac.plan)) as outbox:
         rows = outbox._table
         with outbox._open_connection() as connection:
-            connection.execute(rows.update().where(rows.c.id != 2).values(trouble=claims.LAPSED))
+            connection.execute(rows.update().where(rows.c.id != 2).values(trouble=leases.LAPSED))
             first = connection.execute(rows.select().where(rows.c.id == 1)).one()
             connection.commit()
         assert drain_outbox(outbox, send) == (4, False)
