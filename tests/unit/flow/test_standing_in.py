@@ -360,7 +360,9 @@ def test_superseding_parent_keeps_the_limit_of_its_ordered_child(make_shop: Make
     assert shop.ran == ["x1", "y1", "other tenant", "undo x1", "x2"]
 
 
-@pytest.mark.parametrize("shape", ["child", "grandchild", "second call", "coroutines", "own cleanup"])
+@pytest.mark.parametrize(
+    "shape", ["child", "grandchild", "second call", "coroutines", "own cleanup", "loop", "returned by loop"]
+)
 def test_newer_call_starts_after_the_cleanups_of_all_descendants(
     make_shop: MakeShop, skip_minutes: SkipMinutes, shape: str
 ) -> None:
@@ -379,6 +381,10 @@ def test_newer_call_starts_after_the_cleanups_of_all_descendants(
     def middle() -> None:
         celeriac.call("deploy", deploy.s())
 
+    def deploy_item(item: int) -> None:
+        celeriac.step("prepare", int, item)
+        celeriac.call("deploy", deploy.s())
+
     @shop.task
     def latest(is_new: bool) -> None:
         if is_new:
@@ -386,6 +392,10 @@ def test_newer_call_starts_after_the_cleanups_of_all_descendants(
             return
         if shape == "second call":
             celeriac.call("first", shop.b.s("first"))
+        if shape == "loop":
+            celeriac.for_each("items", [1, 2], deploy_item)
+        if shape == "returned by loop":
+            celeriac.for_each("items", [1], lambda _: deploy.s())
         with celeriac.on_cancel("own", shop.ran.append, "own") if shape == "own cleanup" else nullcontext():
             celeriac.call("deploy", middle.s() if shape == "grandchild" else deploy.s())
 
