@@ -11,13 +11,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from celeriac.coordination import Coordination
+from celeriac.flow.merging.claim_store import UniquenessClaimStore
 from celeriac.flow.merging.claims import (
     DuplicateCallDecision,
     DuplicateCallRule,
-    NewUniqueCall,
     PublishedMessageInfo,
-    UniquenessClaimStore,
 )
+from celeriac.flow.merging.transitions import HolderChecks, NewUniqueCall
 from celeriac.system.clock import Clock
 
 pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster", "postgres"])]
@@ -47,10 +47,10 @@ class Tasks:
         self.is_silent = False
 
     def ask(self, task_id: str, timeout_s: float = 30.0, **call: Any) -> DuplicateCallDecision:
+        checks = HolderChecks(lambda claim: claim.task_id in self.ended, lambda _: self.is_silent)
         return self.claims.request_claim(
-            self.name, self.rule, NewUniqueCall(task_id, **call), has_ended=lambda claim: claim.task_id in self.ended,
-            may_be_lost=lambda claim: self.is_silent, timeout_s=timeout_s,
-        )  # fmt: skip
+            self.name, self.rule, NewUniqueCall(task_id, **call), checks, timeout_s
+        )
 
     def call(self, arguments: Any, task_id: str = "", **call: Any) -> str:
         """Call the task as senders do, and return the id whose result the caller has."""
@@ -258,7 +258,9 @@ def test_next_call_keeps_waiting_for_a_slow_sender(tasks: Callable[[DuplicateCal
         if len(pauses) == 3:
             one.arrive("slow", 0, 1)
 
-    with patch("celeriac.flow.merging.claims.time", Mock(monotonic=lambda: 0, sleep=publish_in_third_pause)):
+    with patch(
+        "celeriac.flow.merging.claim_store.time", Mock(monotonic=lambda: 0, sleep=publish_in_third_pause)
+    ):
         assert one.ask("other")[:2] == ("join", "slow")
 
 
@@ -292,7 +294,7 @@ def test_released_call_is_left_to_the_process_that_is_publishing_it(
             one.take(released)
         return claim
 
-    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 600.0)
+    monkeypatch.setattr("celeriac.flow.merging.claim_store._PUBLISH_GRACE_S", 600.0)
     one = tasks(AGAIN)
     claims, load_claim = one.claims, one.claims.load_claim
     first = one.call(1)

@@ -72,7 +72,7 @@ def test_only_waiting_tasks_keep_their_claims(deploy, redis_server, tmp_path):
     queued = old.a.delay("queued")
     later = old.a.apply_async(["later"], countdown=3600)
     revoked = old.a.delay("revoked")
-    old.flow.unique.record_revoked([revoked.id])
+    old.flow.unique.holders.record_revoked([revoked.id])
 
     move_coordination(System.loaded(new.plan, new.app), old.plan.coordination)
 

@@ -12,7 +12,7 @@ from kombu.exceptions import OperationalError
 from applications.inline_shop import MakeShop, Shop
 from celeriac import Debounce, NotSent, Policy, Unique, send_many
 from celeriac.errors import CoordinationUnavailable
-from celeriac.flow.merging.claims import UniquenessClaimStore
+from celeriac.flow.merging.claim_store import UniquenessClaimStore
 from celeriac.plan import Security, Sending, Spool
 from celeriac.publish import retrying
 from celeriac.publish.amqp import open_spool
@@ -117,11 +117,11 @@ def test_encrypted_calls_of_one_send_move_to_another_task_together(make_shop: Ma
 def test_a_message_that_was_presumed_lost_does_not_answer_for_its_replacement(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 0.0)
+    monkeypatch.setattr("celeriac.flow.merging.claim_store._PUBLISH_GRACE_S", 0.0)
     shop, echo = open_shop(make_shop, "replace", sending=Sending(spool=Spool()))
     echo.delay(1)
     with (
-        patch.object(shop.flow.unique, "_may_claiming_task_be_lost", return_value=True),
+        patch.object(shop.flow.unique.holders, "_may_be_lost", return_value=True),
         patch.object(UniquenessClaimStore, "confirm_published", side_effect=STORE_DOWN[2]),
         failing(*BROKER_DOWN),
     ):

@@ -15,7 +15,7 @@ from celeriac.coordination.sql.permits import SqlPermitStore
 from celeriac.deadletters import CallEdit
 from celeriac.errors import CoordinationUnavailable, NotNow
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
-from celeriac.flow.merging.claims import UniquenessClaimStore
+from celeriac.flow.merging.claim_store import UniquenessClaimStore
 from celeriac.flow.merging.unique import duplicate_rule_from_policy, iter_claims
 from celeriac.publish import retrying
 from celeriac.records import LetterFilter
@@ -185,7 +185,7 @@ def test_a_held_call_runs_although_the_task_ahead_could_not_hand_over(
     make_shop: MakeShop, monkeypatch: pytest.MonkeyPatch, step: str, fails: bool
 ) -> None:
     monkeypatch.setattr("celeriac.flow.merging.unique._END_TIMEOUT_S", 0.0)
-    monkeypatch.setattr("celeriac.flow.merging.claims._PUBLISH_GRACE_S", 0.1)
+    monkeypatch.setattr("celeriac.flow.merging.claim_store._PUBLISH_GRACE_S", 0.1)
     shop = make_shop(AGAIN)
     shop.a.delay("first", fails=fails)
     held = shop.a.delay("held")

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 from celery import chain, chord
+from msgspec.structs import replace
 
 import celeriac
 from applications.inline_shop import MakeShop, SkipMinutes
@@ -303,6 +304,29 @@ def test_newer_call_starts_after_the_cleanup_of_a_suspended_one(
     site.finish([older, newer])
     assert (older.state, newer.result) == ("REVOKED", "new")
     assert site.shop.ran[-2:] == ["undone", "new"]
+
+
+@pytest.mark.parametrize("way", ["delay", "outbox"])
+@pytest.mark.parametrize("place", ["queue", "limit"])
+def test_waiting_call_is_superseded_without_a_broadcast(open_site: OpenSite, way: str, place: str) -> None:
+    site = open_site(replace(CANCEL, concurrency=1))
+    if place == "limit":
+        site.send("delay", "ahead", "other")
+    older = site.send(way, "old")
+    with patch.object(site.shop.app.control, "broadcast") as broadcast:
+        newer = site.send(way, "new")
+        assert older.state == "REVOKED"
+        assert site.finish([newer]) == ["new"]
+    broadcast.assert_not_called()
+    assert "old" not in site.shop.ran
+
+
+def test_held_call_is_listed_although_its_sender_fails_right_after_storing_it(open_site: OpenSite) -> None:
+    site = open_site(CANCEL)
+    site.send("delay", "old")
+    with patch.object(site.shop.flow.unique, "announce_stored_duplicate", side_effect=OSError):
+        held = site.send("delay", "new")
+    assert site.shop.blocked() == [held.id]
 
 
 def test_sweeper_cancels_the_older_call_if_the_sender_could_not(

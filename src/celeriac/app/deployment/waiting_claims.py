@@ -16,7 +16,8 @@ from celeriac.coordination import tables_exist
 from celeriac.flow import get_flow_control
 from celeriac.flow.blocked.export import is_same_store
 from celeriac.flow.context import FlowContext
-from celeriac.flow.merging.claims import PublishedMessageInfo, UniquenessClaim, UniquenessClaimStore
+from celeriac.flow.merging.claim_store import UniquenessClaimStore
+from celeriac.flow.merging.claims import PublishedMessageInfo, UniquenessClaim
 from celeriac.flow.merging.unique import iter_claims
 from celeriac.pending import TaskFilter
 

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from celeriac.control.erasing.targets import Targets, in_chunks
 from celeriac.coordination.documents import AT_ONCE, delete_document, update_document
 from celeriac.flow.context import FlowContext
-from celeriac.flow.merging.claims import UniquenessClaimStore, claim_document_key, newest_call_key
+from celeriac.flow.merging.claim_store import UniquenessClaimStore
+from celeriac.flow.merging.claims import claim_document_key, newest_call_key
 from celeriac.flow.merging.dead_calls import dead_calls_key
 from celeriac.flow.merging.unique import iter_claims
 from celeriac.flow.rules import TaskLimitResolver

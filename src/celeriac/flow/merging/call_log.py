@@ -7,6 +7,7 @@ A call that waits for an equal one is parked on the condition that the claim and
 log as awaited. A commit that ends a call of the claim removes that mark, and wakes the parked calls.
 """
 
+import math
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -15,18 +16,23 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.backends.base import ResultBackend
-from celeriac.backends.order import issue_of
+from celeriac.backends.order import issue_of, lineage_of_call
 from celeriac.coordination import Change, Write
 from celeriac.coordination.permits import ParkedMessage
+from celeriac.errors import CoordinationError
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
+from celeriac.flow.merging.claim_store import Companion
 from celeriac.flow.merging.claims import (
-    Companion,
     Documents,
     DuplicateCallRule,
+    Ending,
+    Terms,
     UniquenessClaim,
     newest_call_key,
 )
+from celeriac.flow.merging.equality import digest_of_call
+from celeriac.message import TaskMessage
 
 #: A duplicate that is delivered later than this runs again. Results are kept for as long by default.
 _KEEP = timedelta(days=1)
@@ -133,6 +139,15 @@ class CallLog(msgspec.Struct, frozen=True, omit_defaults=True):
         return replace(self, pending=None)
 
 
+#: Receives a log and the claim as they were read, and returns the new log.
+type LogUpdate = Callable[[CallLog, UniquenessClaim | None], CallLog]
+
+
+def unchanged(log: CallLog, _: object) -> CallLog:
+    """The `LogUpdate` that changes nothing."""
+    return log
+
+
 class CallLogs:
     """Decodes the logs of one plan, and builds the changes to them.
 
@@ -167,9 +182,7 @@ class CallLogs:
         wakes = [self.queue_of(name)] if stored.is_awaited and not log.is_awaited else []
         return Change(writes={self.key_of(name): write}, wakes=wakes)
 
-    def updating(
-        self, name: str, rule: DuplicateCallRule, update: Callable[[CallLog, UniquenessClaim | None], CallLog]
-    ) -> Companion[Any]:
+    def updating(self, name: str, rule: DuplicateCallRule, update: LogUpdate) -> Companion[Any]:
         """Return an update of a log that accompanies a change to its claim, which it receives as it was before."""
 
         def change(documents: Documents, claim: UniquenessClaim | None, _: object) -> Change:
@@ -177,6 +190,92 @@ class CallLogs:
             return self.change(name, rule, stored, update(stored, claim))
 
         return Companion([self.key_of(name)], change, self.publish)
+
+    def logging_pending_call(
+        self, message: TaskMessage, rule: DuplicateCallRule, *, is_in_slot: bool = False
+    ) -> LogUpdate:
+        """Return the update that lets older calls know of an unclaimed one, so that they wait for it."""
+        requested_at = (message.requested or 0) / 1e6
+        expires_at = terms_of(self._context, message).expires_at
+
+        def add_call(log: CallLog, claim: UniquenessClaim | None) -> CallLog:
+            since = min(requested_at, log.pending.burst_since if log.pending else math.inf)
+            if claim is not None and not claim.ends_at:
+                since = min(since, claim.since)
+            due = max(requested_at, min(requested_at + rule.quiet_s, since + rule.at_most_s))
+            call = PendingCall(message.id, message.position_us, due, since, message.queue, expires_at)
+            # In its slot, a message does not have its expiry.
+            if log.pending is not None and log.pending.task_id == call.task_id and is_in_slot:
+                call = replace(log.pending, due=max(due, log.pending.due), burst_since=since)
+            elif message.is_repeat and message.due_at:  # A limit has deferred it.
+                call = replace(call, due=max(due, message.due_at + self._context.clock.offset_s()))
+            return log.with_pending(call)
+
+        return add_call
+
+    def now_in_order(self) -> float:
+        """Return the store's time. Unlike the clock, which a test can stop, it orders the events of one process."""
+        return self._context.next_place(self._context.clock.offset_s()) / 1e6
+
+    def describe_run(self, message: TaskMessage, rule: DuplicateCallRule) -> LoggedRun:
+        """Return the record of a call's run that starts or ends now."""
+        arguments = ""
+        if isinstance(message.body, tuple) and rule.newest_wins:
+            arguments = digest_of_call(self._context.app.tasks[message.name], *message.body)
+        return LoggedRun(
+            message.id,
+            message.call,
+            self.now_in_order(),
+            self._context.place_of(message),
+            arguments,
+            has_result=self._context.stores_result(message),
+            is_unclaimed=message.requested is not None,
+            issue=issue_of(lineage_of_call(message.headers)),
+        )
+
+    def logging_end(
+        self, message: TaskMessage, rule: DuplicateCallRule, ending: Ending, *, is_continued: bool = False
+    ) -> LogUpdate:
+        """Return the update of the log that lets the duplicates which were requested until now take a call's result."""
+        try:
+            run = self.describe_run(message, rule)
+        except CoordinationError:  # The store's clock is unknown. A duplicate at worst runs, or waits longer.
+            return unchanged
+        run = replace(
+            run, ended_at=run.covers_until, has_failed=ending != "succeeded", is_continued=is_continued
+        )
+
+        def end_logged_run(log: CallLog, _: object) -> CallLog:
+            log = log.without_pending(message.id)
+            if log.last is None or log.last.task_id != message.id or log.last.ended_at:
+                return log
+            if ending == "revoked" and not rule.newest_wins:
+                return replace(log, last=None)
+            ended = replace(
+                log.last, ended_at=run.ended_at, has_failed=run.has_failed, is_continued=is_continued
+            )
+            return replace(log, last=ended)
+
+        def log_run(log: CallLog, claim: UniquenessClaim | None) -> CallLog:
+            if log.last is not None and log.last.ended_at > run.ended_at:
+                return log
+            if ending == "succeeded":
+                return replace(log, last=run)
+            if claim is None or claim.task_id != message.id or claim.expires_at:
+                return log
+            # The failure is already stored. A caller who has seen it and calls again must get a new run.
+            return replace(log, last=replace(run, covers_until=min(claim.due, run.covers_until)))
+
+        if rule.is_logged_at_start:
+            return end_logged_run
+        # An inline call has no place.
+        return log_run if message.place and ending != "revoked" and not message.fails_as_unmet else unchanged
+
+
+def terms_of(context: FlowContext, message: TaskMessage) -> Terms:
+    """Return the terms of a call, with its expiry on the store's clock."""
+    expires_at = message.expires_at and message.expires_at + context.clock.offset_s()
+    return Terms(expires_at, not context.stores_result(message))
 
 
 def overtaking_call(documents: Documents, name: str, run: LoggedRun, *, is_holder: bool) -> str | Change:

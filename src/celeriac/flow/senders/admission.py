@@ -288,7 +288,7 @@ class FlowAdmission(Admission):
         publication.accept([message])
         publication.take_accepted()  # Only a message that has been published is confirmed.
         self._bounds.note_blocked([message])
-        if stored.needs_marker:
+        if stored.to_send or stored.supersedes:
             announce = partial(self._unique.announce_stored_duplicate, message, stored)
             try:
                 with allow_for_size(len(message.body)):
