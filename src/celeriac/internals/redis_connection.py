@@ -20,14 +20,9 @@ type Address = tuple[str, int]
 
 
 def cluster_redirection_code(error: BaseException | None) -> str | None:
-    """Return "MOVED", "ASK" or "TRYAGAIN" for such a cluster error, and otherwise None.
-
-    Older versions of redis-py use the specific exception classes only in their own cluster client.
-    """
+    """Return "MOVED", "ASK" or "TRYAGAIN" for such a cluster error, and otherwise None."""
     for code, error_class in (("MOVED", MovedError), ("ASK", AskError), ("TRYAGAIN", TryAgainError)):
-        if isinstance(error, error_class) or (
-            isinstance(error, ResponseError) and str(error).startswith(f"{code} ")
-        ):
+        if isinstance(error, error_class):
             return code
     return None
 

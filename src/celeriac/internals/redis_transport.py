@@ -1,51 +1,14 @@
 """kombu's Redis channels, with public names for the private members that Celeriac uses or overrides."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, override
+from typing import override
 
 from kombu.transport import redis as stock
-from kombu.transport.base import to_rabbitmq_queue_arguments
 lazy from redis.connection import ConnectionPool
-
-#: Newer versions of kombu expire unused queues and their bindings. `Channel` fills in what older ones lack.
-_EXPIRES_QUEUES = hasattr(stock.Channel, "_get_queue_expire")
-_EXPIRES_BINDINGS = hasattr(stock.Channel, "maybe_refresh_binding_expiry")
 
 
 class Channel(stock.Channel):
     """kombu's channel. Subclasses can override `connection_options`, `configure_pool`, `bind` and `unsubscribe`."""
-
-    if not _EXPIRES_QUEUES:
-
-        def __init__(self, *args: Any, **kwargs: Any) -> None:
-            self._expires: dict[str, int] = {}
-            super().__init__(*args, **kwargs)
-
-        @override
-        def prepare_queue_arguments(self, arguments: Any, **kwargs: Any) -> Any:
-            return to_rabbitmq_queue_arguments(arguments, **kwargs)
-
-        @override
-        def _new_queue(self, queue: str, auto_delete: bool = False, **kwargs: Any) -> None:
-            super()._new_queue(queue, auto_delete=auto_delete, **kwargs)
-            self._expires.pop(queue, None)
-            if (ttl_ms := (kwargs.get("arguments") or {}).get("x-expires")) is not None:
-                self._expires[queue] = int(ttl_ms)
-
-    if not _EXPIRES_BINDINGS:
-        keyprefix_binding_permanent = "_kombu.binding_permanent.%s"
-
-        @override
-        def maybe_refresh_binding_expiry(self) -> None:
-            """Do nothing, because bindings do not expire in this version of kombu."""
-
-    @property
-    @override
-    def active_queues(self) -> list[str]:
-        """The consumed queues other than broadcasts, in order. Older versions of kombu return a set."""
-        return [
-            queue for queue in dict.fromkeys(self._active_queues) if queue not in self.active_fanout_queues
-        ]
 
     def connection_options(self) -> dict[str, object]:
         """Return connection arguments that override those from the URL and kombu."""
@@ -115,9 +78,7 @@ class Channel(stock.Channel):
 
     def pubsub_patterns_for(self, queue: str) -> Sequence[str]:
         """Return the pub/sub patterns of a fanout queue."""
-        if hasattr(self, "_get_subscribe_topics"):
-            return self._get_subscribe_topics(queue)
-        return [self._get_subscribe_topic(queue)]
+        return self._get_subscribe_topics(queue)
 
     def unsubscribe(self, queue: str) -> None:
         """Stop receiving the broadcasts of a queue."""

@@ -47,11 +47,4 @@ class Channel(VirtualChannel, stock.Channel):
 
     def decode_optional_base64_body(self, body: bytes | str) -> bytes:
         """Return a message's body without kombu's optional outer base64 encoding."""
-        raw: bytes = body.encode() if isinstance(body, str) else body
-        decoded: bytes = self._optional_b64_decode(raw)
-        try:
-            decoded.decode()
-        except UnicodeDecodeError:
-            # Older versions of kombu also decode text that only happens to be valid base64.
-            return raw
-        return decoded
+        return self._optional_b64_decode(body.encode() if isinstance(body, str) else body)
