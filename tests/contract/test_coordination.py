@@ -18,6 +18,7 @@ from celeriac.coordination import (
     ANY_VERSION,
     ConditionalWrite,
     Coordination,
+    LeaseTerm,
     RateSpec,
     VersionedValue,
     open_coordination,
@@ -287,24 +288,28 @@ def test_only_one_concurrent_swap_succeeds(url: str, name: str) -> None:
     with_version.close()
 
 
+def write_under(store: Coordination, key: str, version: int, value: bytes, term: LeaseTerm) -> int:
+    return store.compare_and_swap_many([ConditionalWrite(key, version, value)], under=term)[0]
+
+
 def test_only_the_lease_holder_can_write_under_its_term(store: Coordination, name: str) -> None:
     term = store.acquire(name, "a", LONG)
     assert term is not None
-    assert store.compare_and_swap(name, ABSENT, b"one", under=term)
+    assert write_under(store, name, ABSENT, b"one", term)
     read = store.load_document(name)
     assert read is not None
-    assert not store.compare_and_swap(name, read.version, b"two", under=term._replace(number=term.number - 1))
-    assert not store.compare_and_swap(name, read.version, b"two", under=term._replace(holder="b"))
-    assert store.compare_and_swap(name, read.version, b"two", under=term)
+    assert not write_under(store, name, read.version, b"two", term._replace(number=term.number - 1))
+    assert not write_under(store, name, read.version, b"two", term._replace(holder="b"))
+    assert write_under(store, name, read.version, b"two", term)
 
 
 def test_expired_term_cannot_write(store: Coordination, name: str, eventually: Eventually) -> None:
     old = store.acquire(name, "a", SHORT)
     eventually(lambda: store.current_lease(name) is None, within=60)
-    assert not store.compare_and_swap(name, ABSENT, b"late", under=old)
+    assert not write_under(store, name, ABSENT, b"late", old)
     new = store.acquire(name, "b", LONG)
-    assert not store.compare_and_swap(name, ABSENT, b"late", under=old)
-    assert store.compare_and_swap(name, ABSENT, b"in time", under=new)
+    assert not write_under(store, name, ABSENT, b"late", old)
+    assert write_under(store, name, ABSENT, b"in time", new)
 
 
 # Counters

@@ -8,16 +8,9 @@ from msgspec.structs import replace
 from celeriac.control.deadletters.warnings import ReplayWarning
 from celeriac.control.explaining.logs import AttemptLog
 from celeriac.control.explaining.progress import Progress
-from celeriac.control.explaining.verdict import (
-    Command,
-    NextStep,
-    Verdict,
-    VerdictText,
-)
+from celeriac.control.explaining.verdict import Command, NextStep, Verdict, VerdictText
 from celeriac.control.listing.children import Child
-from celeriac.control.listing.job_progress import (
-    JobProgress,
-)
+from celeriac.control.listing.job_progress import JobProgress
 from celeriac.pending import PendingTask
 from celeriac.pending.states import LIFECYCLE, state_word
 from celeriac.steps import Progress as Checkpoints

@@ -48,11 +48,7 @@ def describe_recorded_state(record: RunRecord, *, is_broker_seen: bool) -> Verdi
             result = "" if record.detail("result") else "; its result is not kept"
             return "succeeded", f"{name} succeeded at {when}, {runs}{result}.", None
         case "failed" | "rejected":
-            return (
-                "failed",
-                f"{name} failed at {when}, {runs}{error}. It has no dead letter.",
-                None,
-            )
+            return "failed", f"{name} failed at {when}, {runs}{error}. It has no dead letter.", None
         case "dead":
             return (
                 "failed",

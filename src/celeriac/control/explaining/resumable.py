@@ -19,22 +19,10 @@ from celeriac.control.explaining.explanation import (
     id_of_run,
     next_step_fields,
 )
-from celeriac.control.explaining.verdict import (
-    Command,
-    Verdict,
-    describe_blocked_task,
-)
+from celeriac.control.explaining.verdict import Command, Verdict, describe_blocked_task
 from celeriac.control.listing.children import read_children
-from celeriac.control.listing.job_progress import (
-    JobProgress,
-    count_children,
-    count_past_children,
-)
-from celeriac.errors import (
-    CeleriacError,
-    CoordinationError,
-    RecordsError,
-)
+from celeriac.control.listing.job_progress import JobProgress, count_children, count_past_children
+from celeriac.errors import CeleriacError, CoordinationError, RecordsError
 from celeriac.pending import PendingTask
 from celeriac.plan import Plan
 from celeriac.redaction import shell_quote

@@ -1,8 +1,8 @@
 """Reporting on circuit breakers, and closing them manually."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Sequence
+from contextlib import closing
 from datetime import timedelta
 
 import msgspec
@@ -103,7 +103,7 @@ def list_breaker_reports(plan: Plan) -> list[BreakerReport]:
     Raises:
         CoordinationError: If the coordination store is unavailable.
     """
-    with _open_coordination_store(plan) as store:
+    with closing(open_coordination(plan.coordination, plan.folder)) as store:
         reports = {}
         for name, settings in _breakers_declared_in_plan(plan).items():
             reports[name, settings.per_key or False] = _report_declared(plan, store, settings)
@@ -139,7 +139,7 @@ def find_unclosed_breaker(
     """
     if breaker_id is None and settings is None:
         return None
-    with _open_coordination_store(plan) as store:
+    with closing(open_coordination(plan.coordination, plan.folder)) as store:
         listed = BreakerIndex(store).find([breaker_id]) if breaker_id else []
         for entry, state in select_unclosed(store, listed):
             return _report_listed(plan, entry, state)
@@ -171,7 +171,7 @@ def reset_breaker(system: System, name: str, key: object = None) -> str | None:
         forms = [""] if key == "" else key_headers(key)
     with (
         audited_action(plan, "reset", _describe_target(plan, name, forms)),
-        _open_coordination_store(plan) as store,
+        closing(open_coordination(plan.coordination, plan.folder)) as store,
     ):
         breakers = _select_breakers(plan, store, name, forms)
         SharedBreaker.reset_all(store, breakers)
@@ -261,9 +261,3 @@ def _report_state(plan: Plan, settings: Breaker, key: str | None, state: Breaker
         tasks=tasks,
         is_in_plan=bool(tasks),
     )
-
-
-@contextmanager
-def _open_coordination_store(plan: Plan) -> Iterator[Coordination]:
-    with closing(open_coordination(plan.coordination, plan.folder)) as store:
-        yield store

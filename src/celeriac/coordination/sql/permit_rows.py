@@ -5,9 +5,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import bindparam, select
 
-from celeriac.coordination.permits import (
-    ParkedMessage,
-)
+from celeriac.coordination.permits import ParkedMessage
 from celeriac.coordination.sql.tables import IS_PARKED, permits
 
 #: Rows per statement or transaction. Other processes wait for the locked limits meanwhile.

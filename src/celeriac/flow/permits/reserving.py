@@ -8,19 +8,12 @@ from datetime import timedelta
 from itertools import takewhile
 from typing import NamedTuple
 
-from celeriac.coordination.permits import (
-    ConcurrencyPermitRequest,
-    GateLimit,
-    Reservation,
-)
+from celeriac.coordination.permits import ConcurrencyPermitRequest, GateLimit, Reservation
 from celeriac.flow.context import FlowContext
 from celeriac.flow.interventions.revocations import has_stored_revocation
 from celeriac.flow.key_names import PERMIT_KINDS, RATE_KINDS, SHARED_KINDS, ParkedTaskGroup, PermitQueueSpec
 from celeriac.flow.merging.batches import BatchCollector
-from celeriac.flow.messages import (
-    lacked_permit,
-    ticket_of,
-)
+from celeriac.flow.messages import lacked_permit, ticket_of
 from celeriac.flow.ordered.ordering import DelayedTurns
 from celeriac.flow.permits.direct import DirectRoute, find_direct_route
 from celeriac.flow.rules import TaskLimitResolver

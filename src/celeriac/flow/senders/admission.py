@@ -93,7 +93,7 @@ class FlowAdmission(Admission):
         message.properties.pop("expiration", None)
         if message.place is None:
             offset_s = self.places.clock_offset_s(send)
-            message.place = self.places.next_place(offset_s)
+            message.place = self._context.next_place(offset_s)
             if message.until is not None:
                 message.until += offset_s
         policy = self._context.policy_for_call(message)
@@ -199,7 +199,7 @@ class FlowAdmission(Admission):
         unclaimed = [message for message in messages if message.requested == 0 and not message.after]
         if unclaimed:
             offset_s = self.places.clock_offset_s(Send(self._requests.deadline_s))
-            now_us = self.places.next_place(offset_s)
+            now_us = self._context.next_place(offset_s)
             for message in unclaimed:
                 message.requested = max(now_us, _due_us(message, offset_s))
 

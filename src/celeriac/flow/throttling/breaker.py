@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from itertools import batched
 from random import random
@@ -14,6 +14,7 @@ import msgspec
 from celeriac.coordination import ABSENT, ConditionalWrite, Coordination, VersionedValue
 from celeriac.errors import BreakerOpen, CoordinationError
 from celeriac.events import emit
+from celeriac.flow.exceptions import OUTAGE_WAIT
 from celeriac.flow.throttling.breaker_index import BreakerIndex, ListedBreaker, breaker_id
 from celeriac.plan import Breaker
 from celeriac.system.clock import Clock
@@ -27,8 +28,6 @@ _CLOSED_KEY_TTL = timedelta(hours=1)
 _CHUNK = 1000
 #: How many write conflicts with other callers are retried before the breaker counts as unavailable.
 _MAX_WRITE_ATTEMPTS = 5
-#: How long a task is deferred while the store is unavailable.
-_OUTAGE_WAIT = timedelta(seconds=5)
 _MAX_RECHECK = timedelta(seconds=10)
 _MIN_RECHECK = timedelta(seconds=0.2)
 
@@ -238,7 +237,7 @@ class SharedBreaker:
 
     def _write_state_if_unchanged(self, version: int, state: BreakerState) -> int:
         return self._store.compare_and_swap(
-            self._key, version, encode_breaker_state(state), self._state_ttl(state.state)
+            self._key, version, msgspec.json.encode(state), self._state_ttl(state.state)
         )
 
     def _state_ttl(self, state: State) -> timedelta:
@@ -266,7 +265,7 @@ class SharedBreaker:
 
     def _log_outage_and_build_open_error(self, error: CoordinationError) -> BreakerOpen:
         emit("flow", "breaker.blind", breaker=self.settings.name, error=error.message)
-        wait = min(_OUTAGE_WAIT, self.settings.cool_down)
+        wait = min(OUTAGE_WAIT, self.settings.cool_down)
         return BreakerOpen(
             "FLOW-002",
             f'the state of breaker "{self.settings.name}" is unknown, so it counts as open: {error.message}',
@@ -275,22 +274,13 @@ class SharedBreaker:
             fix=error.fix,
         )
 
-    def _suppress_store_outages(self) -> suppress:
-        return _LogAndSuppressStoreErrors(self.settings.name)
-
-
-class _LogAndSuppressStoreErrors(suppress):
-    """Logs a store error instead of raising it, because the guarded call already has its outcome."""
-
-    def __init__(self, breaker: str) -> None:
-        super().__init__(CoordinationError)
-        self._breaker = breaker
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> bool:
-        if isinstance(error, CoordinationError):
-            emit("flow", "breaker.blind", breaker=self._breaker, error=error.message)
-            return True
-        return False
+    @contextmanager
+    def _suppress_store_outages(self) -> Iterator[None]:
+        """Log a store error instead of raising it, because the guarded call already has its outcome."""
+        try:
+            yield
+        except CoordinationError as error:
+            emit("flow", "breaker.blind", breaker=self.settings.name, error=error.message)
 
 
 State = Literal["closed", "open", "probing"]
@@ -320,16 +310,6 @@ class BreakerState(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def encode_breaker_state(state: BreakerState) -> bytes:
-    """Serialize a breaker's state as JSON."""
-    return msgspec.json.encode(state)
-
-
-def decode_breaker_state(value: bytes) -> BreakerState:
-    """Deserialize a breaker's state. Raises `msgspec.DecodeError`."""
-    return msgspec.json.decode(value, type=BreakerState)
-
-
 def select_unclosed(
     store: Coordination, listed: Sequence[ListedBreaker]
 ) -> Iterator[tuple[ListedBreaker, BreakerState]]:
@@ -349,7 +329,7 @@ def _parse_state(document: VersionedValue | None) -> tuple[BreakerState, int]:
     if document is None:
         return BreakerState(), ABSENT
     try:
-        return decode_breaker_state(document.value), document.version
+        return msgspec.json.decode(document.value, type=BreakerState), document.version
     except msgspec.DecodeError:
         # Treat an unreadable state as closed. The next change overwrites it.
         return BreakerState(), document.version
@@ -359,7 +339,7 @@ def _close_states(store: Coordination, keys: Sequence[str], ttl: timedelta) -> N
     while keys:
         now = store.clock.now()
         writes = [
-            ConditionalWrite(key, version, encode_breaker_state(state.transitioned_to("closed", now)))
+            ConditionalWrite(key, version, msgspec.json.encode(state.transitioned_to("closed", now)))
             for key, (state, version) in zip(keys, map(_parse_state, store.load_documents(keys)), strict=True)
             if state.state != "closed"
         ]

@@ -9,7 +9,7 @@ from datetime import timedelta
 from itertools import batched
 from typing import Literal
 
-from celeriac.coordination import ABSENT
+from celeriac.coordination.documents import AT_ONCE, overwrite_document
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.flow.context import FlowContext
 from celeriac.flow.exceptions import deferral_reason
@@ -23,7 +23,6 @@ THROTTLES: tuple[Throttle, ...] = ("breaker", "rate")
 _MARGIN = timedelta(seconds=30)
 #: Nobody knows how long a breaker will stay open.
 _PARKED_TTL = timedelta(days=7)
-_AT_ONCE = timedelta(milliseconds=1)
 _CHUNK = 1000
 
 
@@ -34,13 +33,11 @@ def note_deferral(context: FlowContext, message: TaskMessage, refusal: NotNow | 
         ttl = _PARKED_TTL if reason == "breaker" else refusal.wait + _MARGIN
     elif message.blocked in THROTTLES:
         value = b""
-        ttl = _AT_ONCE
+        ttl = AT_ONCE
     else:
         return
-    key = _note_key(context, ticket_of(message))
     with suppress(CoordinationError):
-        found = context.store.load_document(key)
-        context.store.compare_and_swap(key, found.version if found else ABSENT, value, ttl)
+        overwrite_document(context.store, _note_key(context, ticket_of(message)), value, ttl)
 
 
 def read_deferrals(context: FlowContext, tickets: Sequence[str]) -> dict[str, Throttle]:

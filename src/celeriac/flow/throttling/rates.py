@@ -9,15 +9,13 @@ from random import random
 from celeriac.coordination import Coordination, RateSpec
 from celeriac.errors import CoordinationError, NotNow
 from celeriac.events import emit
-from celeriac.flow.exceptions import Blocked
+from celeriac.flow.exceptions import OUTAGE_WAIT, Blocked
 from celeriac.flow.key_names import digest_if_too_long
 from celeriac.units import Rate, format_duration, parse_rate
 
 #: The tolerance for early or late starts, as a fraction of the rate's unit. It is at most one second.
 _SLACK_DIVISOR = 10
 _MAX_SLACK = timedelta(seconds=1)
-#: How long a task is deferred while the store is unavailable.
-_OUTAGE_WAIT = timedelta(seconds=5)
 _CHUNK = 500
 
 
@@ -90,7 +88,7 @@ def outage_error(task: str, rate_text: str, error: CoordinationError) -> NotNow:
     return Blocked(
         "FLOW-006",
         f"{task} is deferred because its rate limit of {rate_text} cannot be checked: {error.message}",
-        wait=_OUTAGE_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
+        wait=OUTAGE_WAIT * (0.5 + random() / 2),  # noqa: S311 - jitter, so that tasks do not retry together
         at=error.at,
         fix=error.fix,
     ).because("rate")
