@@ -1,14 +1,14 @@
 """Placeholders that stand in for the results of lost header tasks in the arguments of a chord's body."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celery import states
 from kombu.utils import json as kombu_json
 lazy from celery import Celery
 
-from celeriac.deadletters.call import DecodedCall, load_letter_call
+from celeriac.deadletters.call import load_letter_call
 from celeriac.deadletters.edit import CallEdit, edit_letter_call
 from celeriac.errors import LetterError
 from celeriac.records import Letter
@@ -35,31 +35,26 @@ def fill_in_missing_chord_results(letter: Letter, app: Celery) -> Letter:
     if letter.reason != INCOMPLETE:
         return letter
     call = load_letter_call(letter, app)
-    missing = dict.fromkeys(_task_ids_of_placeholders([call.args, call.kwargs]))
-    if not missing:
+    paths: dict[str, str] = {}
+    for task_id, path in (*_find_placeholders(call.args, "args"), *_find_placeholders(call.kwargs, "kwargs")):
+        paths.setdefault(task_id, path)
+    if not paths:
         return letter
+    stored = {task_id: app.backend.get_task_meta(task_id) for task_id in paths}
     results = {
-        task_id: meta["result"] for task_id in missing if (meta := _result_meta_if_succeeded(app, task_id))
+        task_id: meta["result"] for task_id, meta in stored.items() if meta["status"] == states.SUCCESS
     }
-    absent = [task_id for task_id in missing if task_id not in results]
-    if absent:
-        raise _missing_results_error(letter, call, absent)
-    value_of: Callable[[str], Any] = lambda task_id: json.loads(kombu_json.dumps(results[task_id]))  # noqa: E731
+    if absent := [task_id for task_id in paths if task_id not in results]:
+        raise _missing_results_error(letter, absent, paths[absent[0]])
     change = CallEdit(
-        args=_replace_placeholders(call.args, value_of), kwargs=_replace_placeholders(call.kwargs, value_of)
+        args=_replace_placeholders(call.args, results), kwargs=_replace_placeholders(call.kwargs, results)
     )
     return edit_letter_call(letter, change, app)
 
 
-def _result_meta_if_succeeded(app: Celery, task_id: str) -> dict[str, Any] | None:
-    meta: dict[str, Any] = app.backend.get_task_meta(task_id)
-    return meta if meta["status"] == states.SUCCESS else None
-
-
-def _missing_results_error(letter: Letter, call: DecodedCall, absent: list[str]) -> LetterError:
+def _missing_results_error(letter: Letter, absent: list[str], path: str) -> LetterError:
     listed = ", ".join(absent[:_MAX_LISTED_IDS])
     others = f" and {len(absent) - _MAX_LISTED_IDS} others" if len(absent) > _MAX_LISTED_IDS else ""
-    path = next(_find_placeholder_paths({"args": call.args, "kwargs": call.kwargs}, absent[0]))
     return LetterError(
         "LETTER-021",
         f"dead letter {letter.id} is missing the results of {listed}{others}.",
@@ -68,32 +63,27 @@ def _missing_results_error(letter: Letter, call: DecodedCall, absent: list[str])
     )
 
 
-def _is_placeholder(value: object) -> bool:
-    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get(_PLACEHOLDER_KEY), str)
+def _awaited_task(value: object) -> str | None:
+    """Return the id of the task for whose result a value stands, or None if it is no placeholder."""
+    task_id = value.get(_PLACEHOLDER_KEY) if isinstance(value, dict) and len(value) == 1 else None
+    return task_id if isinstance(task_id, str) else None
 
 
-def _task_ids_of_placeholders(value: Any) -> Iterator[str]:
-    if _is_placeholder(value):
-        yield value[_PLACEHOLDER_KEY]
-    elif isinstance(value, dict | list):
-        items = value.values() if isinstance(value, dict) else value
-        for item in items:
-            yield from _task_ids_of_placeholders(item)
-
-
-def _find_placeholder_paths(value: Any, task_id: str) -> Iterator[str]:
-    """Yield the paths of a task's placeholders, in the form that `celeriac dead edit` accepts."""
-    if value == missing_result_placeholder(task_id):
-        yield ""
+def _find_placeholders(value: object, path: str) -> Iterator[tuple[str, str]]:
+    """Yield the task id of each placeholder, and its path in the form that `celeriac dead edit` accepts."""
+    if (task_id := _awaited_task(value)) is not None:
+        yield task_id, path
     elif isinstance(value, dict | list):
         items = value.items() if isinstance(value, dict) else enumerate(value)
         for name, item in items:
-            yield from (f"{name}.{path}".rstrip(".") for path in _find_placeholder_paths(item, task_id))
+            yield from _find_placeholders(item, f"{path}.{name}")
 
 
-def _replace_placeholders(value: Any, value_of: Callable[[str], Any]) -> Any:
-    if _is_placeholder(value):
-        return value_of(value[_PLACEHOLDER_KEY])
+def _replace_placeholders(value: Any, results: Mapping[str, object]) -> Any:
+    if (task_id := _awaited_task(value)) is not None:
+        return json.loads(kombu_json.dumps(results[task_id]))
     if isinstance(value, dict):
-        return {name: _replace_placeholders(item, value_of) for name, item in value.items()}
-    return [_replace_placeholders(item, value_of) for item in value] if isinstance(value, list) else value
+        return {name: _replace_placeholders(item, results) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_replace_placeholders(item, results) for item in value]
+    return value

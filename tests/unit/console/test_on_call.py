@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from applications.console import app_of, keep, letter, record
-from celeriac.control.cancelling import find_cancellable_task_ids, narrow_filter_to_key, task_filter
+from celeriac.control.cancelling import find_cancellable_tasks, narrow_filter_to_key, task_filter
 from celeriac.control.fleet.worker_queries import TaskOnWorker
 from celeriac.doctor import DoctorReport, Finding, Remedy, Subject
 from celeriac.doctor.incidents import join_findings
@@ -148,7 +148,7 @@ def test_backlog_is_broken_down_and_one_key_is_paused_and_cancelled(console):
     assert "Resume key" in client.get("/queues/default").text
     app = app_of(client.plan)
     of_key, _ = narrow_filter_to_key(client.plan, app, task_filter(), None, "acme")
-    assert sorted(find_cancellable_task_ids(app, of_key)) == listed(client, "key=acme") == sorted(ids[:5])
+    assert sorted(find_cancellable_tasks(app, of_key).ids) == listed(client, "key=acme") == sorted(ids[:5])
     operation = finished(client, "/tasks/cancel", {"queue": "default", "key": "acme"})
     assert (operation["done"], "acme" in json.dumps(operation)) == (5, False)
     assert listed(client, "state=ready,blocked") == ids[5:]

@@ -29,6 +29,7 @@ from celeriac.control.policies.breakers import reset_breaker
 from celeriac.control.policies.limit_usage import LimitGroup, LimitReport, flatten_groups
 from celeriac.control.policies.pausing import pause_id
 from celeriac.errors import ConsoleError
+from celeriac.flow.interventions.overrides import PauseTarget
 from celeriac.message.user_data import HIDDEN, Masked, Public
 
 _MAX_LIMITS = 100
@@ -138,7 +139,7 @@ def show_limits(context: ConsoleContext, request: PageRequest) -> PageContent:
                     until=stored.until,
                 )
                 for target, stored in (pauses.value or {}).items()
-                for kind, _, name in [target.partition(":")]
+                for kind, name in [PauseTarget.parse(target)]
                 if kind != "queue"
             ),
             trouble=error,
@@ -252,7 +253,7 @@ def pause_target(
     context: ConsoleContext, request: PageRequest, kind: str, name: str, redirect: str
 ) -> ActionResult:
     """Pause a queue, a task or a key until the requested time."""
-    target = f"{kind}:{name}"
+    target = str(PauseTarget(kind, name))
     until = request.requested_pause_end()
     context.invalidate_cache()
     was_paused = target in (reads.read_active_pauses(context).value or {})
@@ -270,7 +271,7 @@ def resume_task_or_key(context: ConsoleContext, request: PageRequest) -> ActionR
     if len(targets) != 1:
         raise not_found_error("This pause", "Limits page")
     pausing.resume(context.system, targets)
-    kind, _, name = targets[0].partition(":")
+    kind, name = PauseTarget.parse(targets[0])
     return ActionResult(f"Resumed {_describe_target(context, request, kind, name)}.", "/limits")
 
 

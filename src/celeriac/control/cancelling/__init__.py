@@ -2,7 +2,6 @@
 
 from celeriac.control.cancelling.by_filter import (
     cancel_matching,
-    find_cancellable_task_ids,
     find_cancellable_tasks,
     narrow_filter_to_key,
     task_filter,
@@ -10,7 +9,6 @@ from celeriac.control.cancelling.by_filter import (
 from celeriac.control.cancelling.by_id import cancel, revoke_unsent_steps
 from celeriac.control.cancelling.lookups import unsupported_operation_error
 from celeriac.control.cancelling.purging import (
-    count_purgeable_tasks,
     get_purgeable_queue_report,
     purge,
     purge_queues_at_start,
@@ -30,9 +28,7 @@ __all__ = [
     "PurgeResult",
     "cancel",
     "cancel_matching",
-    "count_purgeable_tasks",
     "describe_cancellation",
-    "find_cancellable_task_ids",
     "find_cancellable_tasks",
     "find_still_running",
     "get_purgeable_queue_report",

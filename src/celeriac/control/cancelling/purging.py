@@ -21,11 +21,6 @@ from celeriac.runtime import System
 from celeriac.units import format_count
 
 
-def count_purgeable_tasks(plan: Plan, app: Celery, queue: str) -> int:
-    """Count the tasks that `purge` would remove. It raises the same errors."""
-    return get_purgeable_queue_report(plan, app, queue).waiting
-
-
 def get_purgeable_queue_report(plan: Plan, app: Celery, queue: str) -> QueueReport:
     """Return the state of a queue that can be purged. It raises the same errors as `purge`."""
     if queue == plan.letters.queue:
