@@ -65,6 +65,12 @@ def purge(shop, _):
     return cancelling.purge(shop.plan, shop.app, shop.app.conf.task_default_queue)
 
 
+def purge_with_celery(shop, _):
+    """This ends the calls that may hold something, as every job does by its key. It only deletes the others."""
+    shop.flow.store.load_document("any")  # A starting worker would have created the store.
+    return shop.app.control.purge()
+
+
 REASONS = {
     "cancel": Reason(cancel, STATES),
     "cancel twice": Reason(cancel_twice, STATES, CLEANUPS),
@@ -75,7 +81,7 @@ REASONS = {
     "worker's memory": Reason(
         lambda _, task_id: worker_state.revoked.add(task_id), ("queued", "scheduled", "suspended", "retrying")
     ),
-    "Celery's purge": Reason(lambda shop, _: shop.app.control.purge(), ("queued", "scheduled", "retrying")),
+    "Celery's purge": Reason(purge_with_celery, ("queued", "scheduled", "retrying")),
     # Work that has started no longer expires, and a child's workflow has started.
     "expiry": Reason(
         lambda *_: None,
@@ -244,7 +250,8 @@ def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind)
     job, task_id = start_job(shop, state, kind, lambda task_id: end(shop, task_id), **REASONS[reason].options)
     if isinstance(shop, RabbitMQShop) and reason in ("filter", "purge", "Celery's purge"):
         is_delayed = any(message.headers["id"] == task_id for message in shop.delayed)
-        if is_delayed or (reason, state) == ("filter", "queued"):
+        is_parked = (reason, state, kind) == ("Celery's purge", "retrying", "on_cancel")
+        if is_delayed or is_parked or (reason, state) == ("filter", "queued"):
             pytest.skip("RabbitMQ does not show this task")
     if (reason, state) == ("skip", "retrying"):
         job.delay("acme", is_next=True)
@@ -257,10 +264,7 @@ def test_a_call_ends_in_the_same_way_for_every_reason(shop, reason, state, kind)
     assert shop.ran.count("cleaned") == (kind in CLEANUPS and state not in UNSTARTED)
     assert shop.ran.count("parent went on") == (kind == "child")
     is_discarded = state == "dead" and kind != "on_cancel"
-    expected = "FAILURE" if is_discarded else "REVOKED"
-    if reason == "Celery's purge" and state in UNSTARTED and kind not in ("child", "ordered", "unique"):
-        expected = "PENDING"  # It holds nothing, so it is only deleted, as in Celery.
-    assert shop.app.AsyncResult(task_id).state == expected
+    assert shop.app.AsyncResult(task_id).state == ("FAILURE" if is_discarded else "REVOKED")
     job.delay("acme", is_next=True)
     shop.drain()
     assert shop.ran[-1] == "next call"

@@ -88,6 +88,8 @@ class _CallRevoker:
 
     def _may_hold_something(self) -> bool:
         """Return whether it is worth fetching a whole queue, which is far slower than purging it."""
+        with suppress(ImportError):  # `celery purge` has not imported the policies in the code.
+            self.app.loader.import_default_modules()
         context = get_flow_control(self.app).context
         policies = (*context.plan.tasks.values(), *context.registered_task_policies().values())
         return any(map(policy_has_flow_control, policies)) or any(JournalStore(context).all_slots())
