@@ -242,13 +242,20 @@ def describe_change(
         return replace(
             finding, at=f"queue {queues}", title=f'Queue "{queues}" {account.title}', subject=subject
         )
+    return _about_task(finding, explained, account, details.error, now)
 
-    message = f"for {elapsed}, {account.message}"
-    error = explained.error or details.error
+
+def _about_task(
+    finding: Finding, explained: ExplainedChange, account: _Account, usual_error: str | None, now: float
+) -> Finding:
+    """Complete the finding for a change in one task's calls."""
+    change = explained.change
+    message = f"for {format_elapsed_seconds(now - change.since)}, {account.message}"
+    error = explained.error or usual_error
     if error:
         message += f"; the most common error is {error}"
     busy_slots = None
-    if signal not in ("crashes", "wait", "unfinished", "throttled"):
+    if finding.signal not in ("crashes", "wait", "unfinished", "throttled"):
         busy_slots = round_to_ms(change.recent.run_s / max(now - change.since, 1))
     finding = replace(
         finding,
