@@ -69,7 +69,7 @@ class Autoscaler(CeleryAutoscaler):
             return self.max_concurrency, self.min_concurrency
 
     @override
-    def info(self) -> dict[str, Any]:
+    def info(self) -> dict[str, object]:
         """Return Celery's fields for `celery inspect stats`, plus the reason for the current pool size."""
         return {**super().info(), "because": self._scaling_reason}
 

@@ -30,7 +30,7 @@ from celeriac.deploy.units import (
     round_up_to_seconds,
     worker_resources,
 )
-from celeriac.deploy.yaml import AnchoredMapping, CommentedValue, dump
+from celeriac.deploy.yaml import AnchoredMapping, CommentedValue, YamlMap, dump
 from celeriac.errors import PlanError
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
@@ -132,8 +132,8 @@ def _yaml_comment_for_service(unit: DeploymentUnit) -> str:
     return f"[pools.{unit.name}] consumes {', '.join(unit.pool.queues)}"
 
 
-def _shared_service_environment(plan: Plan, local: tuple[ComposeManagedServer, ...]) -> dict[str, Any]:
-    values: dict[str, Any] = {**fixed_variables(plan)}
+def _shared_service_environment(plan: Plan, local: tuple[ComposeManagedServer, ...]) -> YamlMap:
+    values: YamlMap = {**fixed_variables(plan)}
     for local_server in local:
         password = f"${{{PASSWORD_VARIABLES[local_server.kind]}:?set it in .env}}"
         values[local_server.variable] = CommentedValue(
@@ -166,11 +166,11 @@ def _service_definition(
     environment: AnchoredMapping,
     servers: list[str],
     folders: dict[str, str],
-) -> dict[str, Any]:
+) -> YamlMap:
     command = list(container_command(unit))
     if servers and unit.kind in ("web", "release"):
         command = ["python", "-m", own_servers.__name__, *command]
-    service: dict[str, Any] = {
+    service: YamlMap = {
         "image": container_image_name(plan),
         # Concurrent builds of one tag can fail, so only this service, which every plan has, builds the image.
         **({"build": CommentedValue(".", "the image of all services")} if unit.kind == "recorder" else {}),
@@ -208,7 +208,7 @@ def _service_definition(
     return service
 
 
-def _healthcheck_definition(unit: DeploymentUnit) -> dict[str, Any] | None:
+def _healthcheck_definition(unit: DeploymentUnit) -> YamlMap | None:
     if unit.kind == "worker":
         test = ["CMD", "celeriac", "probe", "--here", "--ready"]
         return {"test": test, "interval": "10s", "timeout": "5s", "retries": 3, "start_period": "60s"}
@@ -247,7 +247,7 @@ def _service_deploy_section(unit: DeploymentUnit) -> dict[str, Any]:
     return deploy
 
 
-def _resource_limits_and_reservations(unit: DeploymentUnit) -> dict[str, Any]:
+def _resource_limits_and_reservations(unit: DeploymentUnit) -> YamlMap:
     resources_of_worker = worker_resources(unit)
     parts = {
         "limits": resources_of_worker.limits.format_cpu_and_memory(_format_cpus, _format_memory, "cpus"),
@@ -268,12 +268,10 @@ def _format_memory(size: int) -> str:
     return f"{max(size // 2**20, 1)}M"
 
 
-def broker_and_database_service_definitions(
-    plan: Plan, local: tuple[ComposeManagedServer, ...]
-) -> dict[str, Any]:
+def broker_and_database_service_definitions(plan: Plan, local: tuple[ComposeManagedServer, ...]) -> YamlMap:
     """Return the service definitions for Redis, RabbitMQ and PostgreSQL, as far as the plan needs them."""
     builders = {"redis": _redis_service, "rabbitmq": _rabbitmq_service, "postgres": _postgres_service}
-    services: dict[str, Any] = {}
+    services: YamlMap = {}
     for local_server in local:
         if local_server.kind not in services:
             keys = ", ".join(
@@ -289,7 +287,7 @@ def broker_and_database_service_definitions(
     return services
 
 
-def _common_server_service_options(kind: ServerKind) -> dict[str, Any]:
+def _common_server_service_options(kind: ServerKind) -> YamlMap:
     return {
         "restart": "unless-stopped",
         "stop_grace_period": "60s",

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
 
 from celeriac.errors import DeployError
 from celeriac.plan.document import read_plan_text
@@ -73,7 +72,7 @@ def _is_secret_login(login: re.Match[str]) -> bool:
     return login["password"] not in ("", login["user"])
 
 
-def _iter_strings(value: Any, path: PlanPath) -> Iterator[tuple[PlanPath, str]]:
+def _iter_strings(value: object, path: PlanPath) -> Iterator[tuple[PlanPath, str]]:
     if isinstance(value, str):
         yield path, value
     elif type(value) is int and "password" in str(path[-1]).lower():
@@ -86,7 +85,7 @@ def _iter_strings(value: Any, path: PlanPath) -> Iterator[tuple[PlanPath, str]]:
             yield from _iter_strings(item, (*path, key))
 
 
-def _redact_comments(text: str, document: dict[str, Any]) -> str:
+def _redact_comments(text: str, document: dict[str, object]) -> str:
     for found in reversed(list(re.finditer("#", text))):
         start = found.start()
         comment = text[start:].partition("\n")[0]

@@ -7,7 +7,6 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any
 
 from celeriac.app.pending_stores import PendingTasks
 from celeriac.control.broker import QueueReport
@@ -25,6 +24,7 @@ from celeriac.observe.sizing import (
 from celeriac.observe.vitals import Vitals
 from celeriac.pending import TaskFilter
 from celeriac.plan import Policy, policy_for
+from celeriac.protocols import BoundTask
 from celeriac.records.stats import AttemptTiming, StatsPeriod, StatsRow, StatsStore
 from celeriac.records.tally import AttemptTotals
 from celeriac.runtime import System
@@ -48,7 +48,7 @@ def read_pool_advice(system: System, stats: StatsStore, period: StatsPeriod) -> 
     ]
     if not active:
         return []
-    tasks: dict[str, Any] = {}
+    tasks: dict[str, BoundTask] = {}
     # An app is imported in the calling thread, because its modules may install signal handlers.
     with suppress(Exception):
         tasks = dict(system.app.tasks)
@@ -76,7 +76,7 @@ class _PoolObserver:
         self,
         snapshot: SystemSnapshot,
         name: str,
-        tasks: dict[str, Any],
+        tasks: dict[str, BoundTask],
         period: StatsPeriod,
         rows: list[StatsRow],
         timings: list[AttemptTiming],

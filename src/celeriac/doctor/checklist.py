@@ -34,7 +34,7 @@ class ChecklistItem(msgspec.Struct, frozen=True, kw_only=True):
     fix: str = ""
 
 
-def evaluate_checklist(plan: Plan, settings: Mapping[str, Any]) -> tuple[ChecklistItem, ...]:
+def evaluate_checklist(plan: Plan, settings: Mapping[str, object]) -> tuple[ChecklistItem, ...]:
     """Evaluate all items. `settings` are the Celery app's settings, with lowercase names."""
     return (
         _check_pools_set_concurrency(plan),
@@ -141,7 +141,7 @@ def _check_metrics_enabled(plan: Plan, item: str) -> ChecklistItem:
     )
 
 
-def _check_pickle_not_used(settings: Mapping[str, Any]) -> ChecklistItem:
+def _check_pickle_not_used(settings: Mapping[str, object]) -> ChecklistItem:
     names = ("task_serializer", "result_serializer", "accept_content", "result_accept_content")
     # Each may be a name or a list of names; "application/x-python-serialize" is pickle's content type.
     pickled = [
@@ -165,7 +165,7 @@ def _check_result_expiry(settings: Mapping[str, Any]) -> ChecklistItem:
     )
 
 
-def _check_result_compression(plan: Plan, settings: Mapping[str, Any]) -> ChecklistItem:
+def _check_result_compression(plan: Plan, settings: Mapping[str, object]) -> ChecklistItem:
     globs = [glob for glob, policy in plan.tasks.items() if policy.results and policy.results.compression]
     compressed = [f'[tasks."{glob}"]' for glob in globs]
     fix = 'write result_compression = "gzip" in [celery], or results = { compression = "gzip" } in a policy'
@@ -179,7 +179,7 @@ def _check_result_compression(plan: Plan, settings: Mapping[str, Any]) -> Checkl
     )
 
 
-def _check_prefetch_is_one(plan: Plan, settings: Mapping[str, Any]) -> ChecklistItem:
+def _check_prefetch_is_one(plan: Plan, settings: Mapping[str, object]) -> ChecklistItem:
     default_prefetch = settings.get("worker_prefetch_multiplier", 4)
     over_prefetching = [
         f"[pools.{name}] prefetches {prefetch} per slot"

@@ -13,6 +13,7 @@ from kombu.utils import json
 
 from celeriac.message import TaskMessage
 from celeriac.message.attempt import is_retry, was_deferred
+from celeriac.protocols import Args, BoundTask, Kwargs, TaskRequest
 from celeriac.tasks.map_items import item_retried
 
 _UID = "celeriac.testing.call_log"
@@ -111,10 +112,12 @@ class SentAndRetriedTaskJournal:
 
         return stop_recording
 
-    def _remember_priority_before_publish(self, properties: Any = None, **_: Any) -> None:
+    def _remember_priority_before_publish(self, properties: Any = None, **_: object) -> None:
         self._prepared.priority = (properties or {}).get("priority")
 
-    def _record_sent_task(self, sender: Any, headers: Any, body: Any, routing_key: Any, **_: Any) -> None:
+    def _record_sent_task(
+        self, sender: str, headers: dict[str, Any], body: Any, routing_key: str, **_: object
+    ) -> None:
         message = TaskMessage(headers=headers)
         if is_retry(headers) or was_deferred(headers) or message.merged_into or message.resume:
             return
@@ -130,7 +133,7 @@ class SentAndRetriedTaskJournal:
             expires=headers.get("expires"),
         )
 
-    def _record_retry(self, sender: Any, request: Any, reason: Any, **_: Any) -> None:
+    def _record_retry(self, sender: BoundTask, request: TaskRequest, reason: Any, **_: object) -> None:
         error = getattr(reason, "exc", None) or reason
         self._append_entry(
             "retried",
@@ -144,7 +147,7 @@ class SentAndRetriedTaskJournal:
         )
 
     def _record_attempt(
-        self, sender: Any, task_id: str, args: Any, kwargs: Any, state: str | None, **_: Any
+        self, sender: BoundTask, task_id: str, args: Args, kwargs: Kwargs, state: str | None, **_: object
     ) -> None:
         if state in (states.SUCCESS, states.FAILURE, states.RETRY):
             self._append_entry(

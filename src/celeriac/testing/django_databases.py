@@ -106,7 +106,7 @@ def _find_refusal(
     return None
 
 
-def _location_of(settings: dict[str, Any]) -> dict[str, str]:
+def _location_of(settings: dict[str, object]) -> dict[str, str]:
     return {key: str(settings.get(key) or "") for key in _LOCATION}
 
 

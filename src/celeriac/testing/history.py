@@ -43,5 +43,5 @@ class RecordingDispatcher(TaskEventDispatcher):
 class _BatchList(list[bytes]):
     """Stands in for a kombu producer."""
 
-    def publish(self, body: str, **_: Any) -> None:
+    def publish(self, body: str, **_: object) -> None:
         self.append(body.encode())

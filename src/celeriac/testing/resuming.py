@@ -161,7 +161,7 @@ class ResumptionCheck:
                 call.repetitions.append(repetition)
 
         # The result backend would not have the outcome of a task that ignores its result.
-        def on_end(task_id: str, retval: Any, state: str | None, **_: Any) -> None:
+        def on_end(task_id: str, retval: Any, state: str | None, **_: object) -> None:
             if task_id == own_id and state == states.SUCCESS:
                 call.has_ended, call.result = True, retval
             elif task_id == own_id and state == states.FAILURE:

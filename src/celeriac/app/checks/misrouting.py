@@ -6,7 +6,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from celery import Celery, Task, bootsteps
 from celery.local import Proxy
@@ -32,7 +31,7 @@ def refuse_misrouted_tasks_at_start(app: Celery, plan: Plan) -> None:
     """Stop the app's worker if the calls of its tasks would reach no worker, and log the warnings."""
 
     class RoutingStep(bootsteps.Step):
-        def __init__(self, _worker: object, **_: Any) -> None:
+        def __init__(self, _worker: object, **_: object) -> None:
             problems = [*check_tasks_owned_by_other_apps(app, plan), *check_tasks_without_app(app, plan)]
             raise_errors(problems)
             for problem in problems:

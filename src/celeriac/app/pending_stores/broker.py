@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from kombu.entity import Queue
 from kombu.exceptions import KombuError
+from kombu.message import Message
 from msgspec.structs import replace
 lazy from celery import Celery
 
@@ -300,7 +301,7 @@ class BrokerPendingStore:
             and not is_control_or_event_queue(state.name)
         ]
 
-    def _to_pending_task(self, message: Any) -> PendingTask:
+    def _to_pending_task(self, message: Message) -> PendingTask:
         task = TaskMessage.without_body(
             message.headers, message.properties, message.delivery_info["routing_key"]
         )
@@ -316,7 +317,7 @@ class BrokerPendingStore:
 
     @contextmanager
     def _open_channel(self, settings: BrokerSettings) -> Iterator[Any]:
-        connection: Any = settings.create_connection(_TIMEOUT_S)
+        connection = settings.create_connection(_TIMEOUT_S)
         errors = (KombuError, OSError, *connection.connection_errors, *connection.channel_errors)
         try:
             connection.ensure_connection(max_retries=0)
@@ -387,7 +388,7 @@ def _fetch_and_revoke_queued_tasks(queue: Any, limit: int, revoke: Revoke) -> It
 def _revoke_and_purge_ready_tasks(channel: Any, queue: str, revoke: Revoke) -> PurgeCounts:
     revoked: list[str] = []
 
-    def revoke_tasks(messages: list[Any]) -> None:
+    def revoke_tasks(messages: list[Message]) -> None:
         tasks = [FetchedKombuMessage.of(message, queue) for message in filter(_is_task_message, messages)]
         revoked.extend(revoke(tasks))
 
@@ -395,5 +396,5 @@ def _revoke_and_purge_ready_tasks(channel: Any, queue: str, revoke: Revoke) -> P
     return PurgeCounts(revoked=len(revoked), deleted=purged - len(revoked))
 
 
-def _is_task_message(message: Any) -> bool:
+def _is_task_message(message: Message) -> bool:
     return all(isinstance((message.headers or {}).get(name), str) for name in ("task", "id"))

@@ -10,6 +10,7 @@ from celeriac.app.pending_stores.fallback import InactiveBrokerStore
 from celeriac.app.pending_stores.registry import PendingTasks
 from celeriac.errors import BrokerUnavailable
 from celeriac.events import emit
+from celeriac.protocols import Worker
 from celeriac.redaction import redacted
 from celeriac.system.loops import BackgroundLoop
 
@@ -30,22 +31,22 @@ def move_tasks_from_fallback_brokers(pending: PendingTasks, app: Celery) -> None
 class FallbackTaskForwardingBootstep(bootsteps.StartStopStep):
     """The worker step that calls `move_tasks_from_fallback_brokers` every few seconds."""
 
-    def __init__(self, worker: Any, **options: Any) -> None:
+    def __init__(self, worker: Worker, **options: Any) -> None:
         super().__init__(worker, **options)
         self._app = worker.app
         self._pending = PendingTasks.of(worker.app)
         self._loop = BackgroundLoop("fallback", self._forward_fallback_tasks, _INTERVAL_S)
 
     @override
-    def start(self, worker: Any) -> None:
+    def start(self, worker: Worker) -> None:
         self._loop.start()
 
     @override
-    def stop(self, worker: Any) -> None:
+    def stop(self, worker: Worker) -> None:
         self._loop.stop()
 
     @override
-    def terminate(self, worker: Any) -> None:
+    def terminate(self, worker: Worker) -> None:
         self._loop.stop()
 
     def _forward_fallback_tasks(self) -> None:

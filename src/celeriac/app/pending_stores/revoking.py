@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from kombu.message import Message
 lazy from celery import Celery
 
 from celeriac.errors import CeleriacError, ResultsUnavailable
@@ -20,7 +21,7 @@ class FetchedKombuMessage(TaskMessage):
     message: Any = None
 
     @classmethod
-    def of(cls, message: Any, queue: str) -> FetchedKombuMessage:
+    def of(cls, message: Message, queue: str) -> FetchedKombuMessage:
         """Wrap a kombu message that came from `queue`."""
         content = (
             message.body,
@@ -62,6 +63,6 @@ def make_revoke_callback(app: Celery, starts: UnusedStarts | None = None) -> Rev
     return record_tasks_as_revoked
 
 
-def to_kombu_message(stored: StoredMessage) -> Any:
+def to_kombu_message(stored: StoredMessage) -> Message:
     """Return a stored message as a worker would receive it, with its body decompressed."""
     return stored.message if isinstance(stored, FetchedKombuMessage) else to_kombu(stored)

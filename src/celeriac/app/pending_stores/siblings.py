@@ -1,7 +1,5 @@
 """Copies of a plan and of its app that use another broker."""
 
-from typing import Any
-
 from celery import Celery
 from msgspec.structs import replace
 
@@ -26,8 +24,8 @@ def create_app_for_other_broker(app: Celery, plan: Plan) -> Celery:
 
     The new app has no tasks, and it does not become the current app.
     """
-    conf: Any = app.conf
-    settings: dict[str, Any] = {"accept_content": conf.accept_content}
+    conf = app.conf
+    settings: dict[str, object] = {"accept_content": conf.accept_content}
     runtime = runtime_of(app)
     own_plan = runtime.plan
     from_plan = broker_transport_options_from_plan(own_plan)
@@ -42,12 +40,12 @@ def create_app_for_other_broker(app: Celery, plan: Plan) -> Celery:
     return runtime.install(create_app_pinned_to_broker(plan, settings), plan)
 
 
-def count_unfinished_chords(app: Any) -> int:
+def count_unfinished_chords(app: Celery) -> int:
     """Return the number of chords whose header results the app's result backend is still collecting."""
     return len(app.backend.chords.list_open_chords()) if isinstance(app.backend, ChordBackend) else 0
 
 
-def create_app_pinned_to_broker(plan: Plan, settings: dict[str, Any]) -> Celery:
+def create_app_pinned_to_broker(plan: Plan, settings: dict[str, object]) -> Celery:
     """Return a plain Celery app that uses the plan's broker, whatever the environment says."""
     url = make_sqlite_url_absolute(plan.broker, plan.folder)
     app = Celery(plan.name, set_as_current=False, fixups=[])

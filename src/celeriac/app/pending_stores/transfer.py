@@ -12,8 +12,10 @@ from functools import partial
 from hashlib import sha1
 from typing import Any
 
+from kombu.connection import Connection
 from kombu.entity import Queue
 from kombu.exceptions import KombuError
+from kombu.message import Message
 from kombu.messaging import Consumer
 lazy from celery import Celery
 
@@ -81,7 +83,7 @@ def move_messages_between_brokers(
             ) from error
 
 
-def _declare_queues(app: Any, queues: Sequence[str]) -> None:
+def _declare_queues(app: Celery, queues: Sequence[str]) -> None:
     with app.connection_for_write() as connection:
         for name in queues:
             queue = app.amqp.queues.get(name) or dead_letter_queue(app, name)
@@ -89,11 +91,11 @@ def _declare_queues(app: Any, queues: Sequence[str]) -> None:
 
 
 def _consume_messages_in_batches(
-    connection: Any, queues: Sequence[str], count: Callable[[], int]
+    connection: Connection, queues: Sequence[str], count: Callable[[], int]
 ) -> Iterator[list[FetchedKombuMessage]]:
     batch: list[FetchedKombuMessage] = []
 
-    def add_message_to_batch(queue: str, message: Any) -> None:
+    def add_message_to_batch(queue: str, message: Message) -> None:
         batch.append(FetchedKombuMessage.of(message, queue))
 
     delivered_at = time.monotonic()
@@ -128,7 +130,7 @@ def _consume_messages_in_batches(
 
 
 def _receive_batch(
-    connection: Any, channel: Any, queues: Sequence[str], batch: list[FetchedKombuMessage]
+    connection: Connection, channel: Any, queues: Sequence[str], batch: list[FetchedKombuMessage]
 ) -> None:
     """Let the consumers fill `batch`, until it is full or no message arrives."""
     if isinstance(channel, EditableChannel):

@@ -25,7 +25,7 @@ def enable_stack_dumps_and_log_buffering(app: celery.Celery) -> None:
     events.add_listener("worker-errors", worker_errors.remember_error)
 
 
-def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[str, Any]:
+def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: object) -> dict[str, object]:
     """Report the current stack and the latest log lines of one of this worker's tasks."""
     starts = [it.time_start for it in snapshot_request_set(state.active_requests) if it.id == task_id]
     lines, omitted = task_lines.read_attempt_log(task_id, max(starts)) if starts else ((), 0)
@@ -37,8 +37,8 @@ def report_task_stack_and_log_lines(panel: Any, task_id: str, **_: Any) -> dict[
 
 
 def report_worker_versions_and_memory(
-    panel: Any, vitals: bool = False, stopping: bool = False, **_: Any
-) -> dict[str, Any]:
+    panel: Any, vitals: bool = False, stopping: bool = False, **_: object
+) -> dict[str, object]:
     """Report this worker's versions and its processes' resident memory, or else its vitals or its stopping tasks."""
     # Separate commands would make the workers of earlier releases log an error.
     if stopping:

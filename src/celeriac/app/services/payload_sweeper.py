@@ -224,5 +224,5 @@ class PayloadSweeper:
         return _Owner.LOST if is_empty else _Owner.UNKNOWN
 
 
-def _refers_to(headers: dict[str, Any] | None, name: str) -> bool:
+def _refers_to(headers: dict[str, object] | None, name: str) -> bool:
     return (TaskMessage(headers=headers or {}).payload_reference or "").startswith(name)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, override
+from typing import override
 
 from celery import Celery, bootsteps
 
@@ -11,6 +11,7 @@ from celeriac.backends.sql import SqlBackend
 from celeriac.connections import SQL_SCHEMES
 from celeriac.flow import flow_of
 from celeriac.payloads import payload_store_of
+from celeriac.protocols import Worker
 from celeriac.runtime import start_checks_of
 from celeriac.streams.entries import are_streams_used
 from celeriac.system.janitor import Chore, get_janitor
@@ -80,13 +81,13 @@ class JanitorStep(bootsteps.StartStopStep):
     _chores: Iterable[Chore] = ()
 
     @override
-    def start(self, worker: Any) -> None:
+    def start(self, worker: Worker) -> None:
         """Add the chores."""
         self._chores = chores_of(worker.app)
         get_janitor().add(*self._chores)
 
     @override
-    def stop(self, worker: Any) -> None:
+    def stop(self, worker: Worker) -> None:
         """Remove the chores."""
         get_janitor().remove(*self._chores)
 

@@ -9,6 +9,8 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
+from celery import Celery
+from celery.app.utils import Settings
 from kombu.connection import Connection as KombuConnection
 
 from celeriac.app.setup.settings import (
@@ -49,7 +51,7 @@ _URLS = ("broker_url", "broker_read_url", "result_backend")
 _WATCHED = (*_URLS, *CONNECTION_SETTINGS, "redis_backend_use_ssl")
 
 
-def planned_transport_options(conf: Any, plan: Plan) -> dict[str, Any]:
+def planned_transport_options(conf: Settings, plan: Plan) -> dict[str, object]:
     """Return the transport options that a plan supplies to an app whose broker and transport are set."""
     url = conf.broker_url or ""
     resolved = to_kombu_url_and_transport(url)
@@ -66,7 +68,7 @@ class _RefusedConnection:
     connection_class: Any
     errors: list[PlanError]
 
-    def __call__(self, *_args: Any, **_kwargs: Any) -> None:
+    def __call__(self, *_args: object, **_kwargs: object) -> None:
         raise_errors(self.errors)
 
 
@@ -81,12 +83,12 @@ class BrokerSettingsDeriver:
         plan: The plan with its selected broker, or with the broker and result backend that the app sets itself.
     """
 
-    def __init__(self, app: Any, declared: Plan) -> None:
+    def __init__(self, app: Celery, declared: Plan) -> None:
         self._app, self._declared, self.plan = app, declared, declared
         self._selects_broker = bool(declared.brokers) and not is_set(app.conf, "broker_url")
         self._derived_transport: str | None = None
-        self._derived_options: dict[str, Any] = {}
-        self._applied: list[Any] | None = None
+        self._derived_options: dict[str, object] = {}
+        self._applied: list[object] | None = None
         self._options = ChangeNotifyingDict({}, self._rederive_settings_on_change)
         if self._selects_broker:
             # `config_from_object` replaces the settings with which the broker was selected.
@@ -119,7 +121,7 @@ class BrokerSettingsDeriver:
         if conf.result_backend == before.results != followed.results:
             write_settings(conf, result_backend=make_sqlite_url_absolute(followed.results, followed.folder))
 
-    def _snapshot_connection_settings(self) -> list[Any]:
+    def _snapshot_connection_settings(self) -> list[object]:
         values = (self._app.conf.get(name) for name in _WATCHED)
         return [copy(value) if isinstance(value, dict) else value for value in values]
 

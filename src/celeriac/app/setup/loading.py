@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
 
 from celery import Celery, concurrency
 
@@ -163,7 +162,7 @@ def block_package_import_temporarily(package: str) -> Iterator[None]:
         sys.modules.pop(package, None)
 
 
-def run_worker(app: Any, options: Sequence[str]) -> int:
+def run_worker(app: Celery, options: Sequence[str]) -> int:
     """Run `celery worker` with these options, and return its exit code.
 
     This avoids `app.worker_main`, which imports all of Celery's commands. One of them imports an interactive shell,

@@ -5,8 +5,6 @@ Each environment of the plan gets a `values-NAME.yaml`. The templates are genera
 renderer, so installing the chart with its default values produces the same objects.
 """
 
-from typing import Any
-
 import msgspec
 
 from celeriac.deploy.helm import templates
@@ -25,7 +23,7 @@ from celeriac.deploy.targets import (
     require_unique_service_names,
 )
 from celeriac.deploy.units import celeriac_render_command_text, container_image_name, deployment_units
-from celeriac.deploy.yaml import CommentedValue, dump
+from celeriac.deploy.yaml import CommentedValue, YamlMap, dump
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 
@@ -148,7 +146,7 @@ def _templates_for_plan(plan: Plan) -> dict[str, str]:
     return files
 
 
-def _chart_yaml_content(plan: Plan) -> dict[str, Any]:
+def _chart_yaml_content(plan: Plan) -> YamlMap:
     _, _, tag = container_image_name(plan).rpartition("/")[2].partition(":")
     return {
         "apiVersion": "v2",
@@ -160,5 +158,5 @@ def _chart_yaml_content(plan: Plan) -> dict[str, Any]:
     }
 
 
-def _format_json(document: dict[str, Any]) -> str:
+def _format_json(document: YamlMap) -> str:
     return msgspec.json.format(msgspec.json.encode(document), indent=2).decode() + "\n"

@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from celeriac.deploy.yaml import CommentedValue, dump_all
+from celeriac.deploy.yaml import CommentedValue, YamlMap, dump_all
 
 #: Takes the indentation of a key, and returns the template lines that replace it.
 type Block = Callable[[int], str]
@@ -27,7 +27,7 @@ class TemplatePlaceholders:
         self._blocks.append(render_block)
         return f"XBLOCK{len(self._blocks) - 1}X"
 
-    def to_helm_template(self, objects: list[dict[str, Any]]) -> str:
+    def to_helm_template(self, objects: list[YamlMap]) -> str:
         """Serialize objects as YAML, and replace the placeholders with their expressions."""
         # Escape braces that come from the plan, so that Helm does not evaluate them.
         text = dump_all(objects).replace("{{", '{{ "{{" }}')

@@ -14,7 +14,7 @@ from celeriac.deploy.kubernetes.objects import (
 from celeriac.deploy.kubernetes.pods import GPU_RESOURCE, container_resources
 from celeriac.deploy.kubernetes.workloads import deployment_unit_manifests
 from celeriac.deploy.units import DeploymentUnit, container_image_name, deployment_units, round_up_to_seconds
-from celeriac.deploy.yaml import CommentedValue, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, Yaml, YamlMap, strip_comments_and_anchors
 from celeriac.plan import Plan, json_schema
 from celeriac.plan.tables.queues import ProfileName
 
@@ -40,7 +40,7 @@ _MEMORY = {"type": "string", "pattern": "^[0-9]+(Ki|Mi|Gi|Ti|k|M|G|T)?$"}
 _IMAGE = {"type": "string", "pattern": r"^[A-Za-z0-9][A-Za-z0-9._/:@-]*$"}
 
 
-def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[str]) -> dict[str, Any]:
+def chart_values(plan: Plan, *, services: tuple[str, ...], bounded: frozenset[str]) -> YamlMap:
     """Return the chart's values for a plan.
 
     Args:
@@ -146,7 +146,7 @@ def _non_worker_service_values(name: str, all_units: tuple[DeploymentUnit, ...])
     return {**values, "health": found[0].health} if found and found[0].health else values
 
 
-def _empty_pod_scheduling_values() -> dict[str, Any]:
+def _empty_pod_scheduling_values() -> YamlMap:
     return {"nodeSelector": {}, "tolerations": [], "affinity": {}, "priorityClassName": ""}
 
 
@@ -238,7 +238,7 @@ def _pod_placement_and_resources_schema() -> dict[str, Any]:
     )
 
 
-def _resources_schema() -> dict[str, Any]:
+def _resources_schema() -> YamlMap:
     amounts = _object_schema(
         {"cpu": _CPU, "memory": _MEMORY, GPU_RESOURCE: {"type": "integer", "minimum": 0}}
     )
@@ -250,7 +250,7 @@ def _object_schema(properties: dict[str, Any], *, required: bool = False) -> dic
     return {**result, "required": list(properties)} if required else result
 
 
-def _remove_env_variable_alternatives_from_schema(schema: Any) -> Any:
+def _remove_env_variable_alternatives_from_schema(schema: Yaml) -> Yaml:
     """Remove the `${VARIABLE}` alternatives from a schema, because Helm does not expand variables."""
     if isinstance(schema, list):
         return [
@@ -271,6 +271,6 @@ def _remove_env_variable_alternatives_from_schema(schema: Any) -> Any:
     return cleaned
 
 
-def _is_schema_for_env_variable_reference(schema: Any) -> bool:
+def _is_schema_for_env_variable_reference(schema: Yaml) -> bool:
     pattern = schema.get("pattern", "") if isinstance(schema, dict) else ""
     return bool(re.match(re.escape(r"\$\{"), pattern))

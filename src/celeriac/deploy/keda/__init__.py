@@ -24,7 +24,7 @@ from celeriac.deploy.units import (
     deployment_units,
     round_up_to_seconds,
 )
-from celeriac.deploy.yaml import CommentedValue, dump, dump_all
+from celeriac.deploy.yaml import CommentedValue, YamlMap, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Plan
 from celeriac.plan.topology import MAX_LABEL_CHARS, to_dns_label
@@ -219,7 +219,7 @@ def cooldown_period_with_comment(unit: DeploymentUnit) -> tuple[timedelta, str]:
     )
 
 
-def _hpa_scaling_behavior(cooldown: timedelta, reason: str) -> dict[str, Any]:
+def _hpa_scaling_behavior(cooldown: timedelta, reason: str) -> YamlMap:
     return {
         "scaleUp": {
             "stabilizationWindowSeconds": 0,

@@ -18,7 +18,7 @@ import msgspec
 from celeriac.deploy.env import LOCAL_HOSTS, PASSWORD_VARIABLES, env_variable_for_url_key
 from celeriac.deploy.kubernetes.objects import kubernetes_app_name, namespace, service_name
 from celeriac.deploy.units import DeploymentUnit, deployment_units
-from celeriac.deploy.yaml import CommentedValue
+from celeriac.deploy.yaml import CommentedValue, YamlMap
 from celeriac.errors import DeployError
 from celeriac.plan import Plan, Scaler
 from celeriac.plan.app_urls import lacks_address
@@ -184,7 +184,7 @@ def _redis_triggers(plan: Plan, unit: DeploymentUnit) -> PoolTriggers:
             fix='write the whole URL in [celeriac].broker, or choose the scaler "metrics-api"',
         )
     parts = urlsplit(plan.broker)
-    server: dict[str, Any] = {"databaseIndex": parts.path.strip("/") or "0"}
+    server: YamlMap = {"databaseIndex": parts.path.strip("/") or "0"}
     secrets = {"password": PASSWORD_VARIABLES["redis"]}
     if parts.username:
         secrets["username"] = REDIS_USERNAME

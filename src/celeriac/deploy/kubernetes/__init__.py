@@ -27,7 +27,7 @@ from celeriac.deploy.units import (
     deployment_units,
     generated_file_header_comment,
 )
-from celeriac.deploy.yaml import CommentedValue, dump, dump_all, strip_comments_and_anchors
+from celeriac.deploy.yaml import CommentedValue, Yaml, YamlMap, dump, dump_all, strip_comments_and_anchors
 from celeriac.plan import Plan
 
 
@@ -75,7 +75,7 @@ def manifests_by_file_name(plan: Plan) -> dict[str, list[KubernetesObject]]:
     return files
 
 
-def _base_kustomization_content(plan: Plan, files: list[str]) -> dict[str, Any]:
+def _base_kustomization_content(plan: Plan, files: list[str]) -> YamlMap:
     return {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
@@ -193,7 +193,7 @@ def _json_patch_for_list_of_named_items(old: list[Any], new: list[Any], path: st
     )
 
 
-def _is_list_of_named_items(value: Any) -> bool:
+def _is_list_of_named_items(value: Yaml) -> bool:
     return isinstance(value, list) and all(isinstance(item, dict) and "name" in item for item in value)
 
 

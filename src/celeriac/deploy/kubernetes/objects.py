@@ -10,7 +10,7 @@ from celeriac.deploy.env import (
     fixed_variables,
 )
 from celeriac.deploy.units import DeploymentUnit
-from celeriac.deploy.yaml import CommentedValue
+from celeriac.deploy.yaml import CommentedValue, YamlMap
 from celeriac.plan import Plan
 from celeriac.plan.reading import URL_OVERRIDE_VARIABLES
 from celeriac.plan.topology import kubernetes_name, to_dns_label
@@ -115,6 +115,6 @@ def secret_instructions(plan: Plan) -> str:
     return "\n".join(lines)
 
 
-def _env_entry_from_secret(plan: Plan, name: str, usage: str, *, optional: bool) -> dict[str, Any]:
-    reference: dict[str, Any] = {"name": secret_name(plan), "key": name, "optional": optional}
+def _env_entry_from_secret(plan: Plan, name: str, usage: str, *, optional: bool) -> YamlMap:
+    reference: YamlMap = {"name": secret_name(plan), "key": name, "optional": optional}
     return {"name": name, "valueFrom": CommentedValue({"secretKeyRef": reference}, usage)}

@@ -4,8 +4,6 @@ The modules `queues`, `tasks` and `workers` each define a group of rules. Every 
 fires and in which it does not.
 """
 
-from typing import Any
-
 from celeriac.deploy.kubernetes.objects import (
     KubernetesObject,
     component_label,
@@ -16,7 +14,7 @@ from celeriac.deploy.kubernetes.objects import (
 from celeriac.deploy.prometheus import queues, rules, tasks, workers
 from celeriac.deploy.prometheus.rules import RuleGroup, job_name
 from celeriac.deploy.units import DeploymentUnit, deployment_units, generated_file_header_comment
-from celeriac.deploy.yaml import CommentedValue, dump, dump_all
+from celeriac.deploy.yaml import CommentedValue, YamlMap, dump, dump_all
 from celeriac.errors import DeployError
 from celeriac.plan import Metrics, Plan
 from celeriac.plan.topology import parse_host_and_port
@@ -73,9 +71,9 @@ def rule_groups(plan: Plan) -> tuple[RuleGroup, ...]:
     return tuple(found)
 
 
-def scrape_config(plan: Plan, metrics: Metrics) -> dict[str, Any]:
+def scrape_config(plan: Plan, metrics: Metrics) -> YamlMap:
     """Return the scrape configuration, to be included by `scrape_config_files` or copied into prometheus.yml."""
-    job: dict[str, Any] = {"job_name": CommentedValue(job_name(plan), "the rules select this job")}
+    job: YamlMap = {"job_name": CommentedValue(job_name(plan), "the rules select this job")}
     if scraping_requires_password(plan, metrics):
         job["basic_auth"] = CommentedValue(
             {"username": "prometheus", "password_file": f"/etc/prometheus/{plan.name}-password"},
@@ -95,9 +93,7 @@ def scraping_requires_password(plan: Plan, metrics: Metrics) -> bool:
     return bool(metrics.auth) or any("[metrics].auth" in variable.at for variable in plan.variables)
 
 
-def prometheus_operator_objects(
-    plan: Plan, metrics: Metrics, rules: dict[str, Any]
-) -> list[KubernetesObject]:
+def prometheus_operator_objects(plan: Plan, metrics: Metrics, rules: YamlMap) -> list[KubernetesObject]:
     """Return a PrometheusRule with `rules`, a PodMonitor for workers and a ServiceMonitor for the metrics server."""
     units = deployment_units(plan)
     pools = [unit for unit in units if unit.kind == "worker"]
@@ -145,8 +141,8 @@ def _service_monitor_manifest(plan: Plan, metrics: Metrics, unit: DeploymentUnit
     }
 
 
-def _monitor_scrape_endpoint_spec(plan: Plan, metrics: Metrics, port: str) -> dict[str, Any]:
-    endpoint: dict[str, Any] = {"port": port, "path": "/metrics"}
+def _monitor_scrape_endpoint_spec(plan: Plan, metrics: Metrics, port: str) -> YamlMap:
+    endpoint: YamlMap = {"port": port, "path": "/metrics"}
     if scraping_requires_password(plan, metrics):
         secret = f"{kubernetes_app_name(plan)}-scrape"
         endpoint["basicAuth"] = CommentedValue(

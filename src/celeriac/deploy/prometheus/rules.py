@@ -4,11 +4,11 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
-from celeriac.deploy.yaml import CommentedValue
+from celeriac.deploy.yaml import CommentedValue, YamlMap
 from celeriac.observe.metrics.names import MetricFamily
 from celeriac.plan import Plan
 from celeriac.units import format_duration
@@ -134,7 +134,7 @@ class RuleGroup(msgspec.Struct, frozen=True, kw_only=True):
     alerts: tuple[AlertRule, ...] = ()
 
 
-def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, Any]:
+def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> YamlMap:
     """Return the content of a Prometheus rule file."""
     return {
         "groups": [
@@ -144,7 +144,7 @@ def rules_file_content(plan: Plan, groups: tuple[RuleGroup, ...]) -> dict[str, A
     }
 
 
-def _rule_group_yaml_entries(plan: Plan, group: RuleGroup) -> Iterator[dict[str, Any]]:
+def _rule_group_yaml_entries(plan: Plan, group: RuleGroup) -> Iterator[YamlMap]:
     for recording in group.recordings:
         yield {"record": recording.name, "expr": f"{recording.expr}\n"}
     for alert in group.alerts:
@@ -185,7 +185,7 @@ def regex_matching_any_name(names: Iterable[str]) -> str:
     return "|".join(re.sub(r"([.+*?()\[\]{}|^$\\])", r"\\\\\1", name) for name in names)
 
 
-def promtool_tests_file_content(plan: Plan, groups: tuple[RuleGroup, ...], rules: str) -> dict[str, Any]:
+def promtool_tests_file_content(plan: Plan, groups: tuple[RuleGroup, ...], rules: str) -> YamlMap:
     """Return the input for `promtool test rules`. `rules` is the name of the rule file in the same directory."""
     return {
         "rule_files": [rules],
@@ -199,7 +199,7 @@ def promtool_tests_file_content(plan: Plan, groups: tuple[RuleGroup, ...], rules
     }
 
 
-def _promtool_tests_for_alert(plan: Plan, alert: AlertRule) -> Iterator[dict[str, Any]]:
+def _promtool_tests_for_alert(plan: Plan, alert: AlertRule) -> Iterator[YamlMap]:
     for number, case in enumerate(alert.tests, 1):
         identifying = {**alert.labels, **case.labels}
         label_text = "".join(f", {key} {value}" for key, value in identifying.items() if key != "job")

@@ -105,7 +105,7 @@ def find_queues_with_mismatched_arguments(system: System) -> dict[str, str]:
     """
     if not capabilities_of(system.plan.broker).declares_bounds:
         return {}
-    app: Any = system.app
+    app = system.app
     with app.connection_for_read() as connection:
         for queue in app.amqp.queues.values():
             with connection.channel() as channel, suppress(ChannelError):

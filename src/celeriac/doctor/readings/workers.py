@@ -40,7 +40,7 @@ def read_workers(plan: Plan, app: Celery, names: Sequence[str]) -> WorkerReading
     }
     clocks: dict[str, ClockSkew] = {}
 
-    def on_reply(reply: dict[str, Any]) -> None:
+    def on_reply(reply: dict[str, object]) -> None:
         replied_at = time.time()
         for worker, answer in reply.items():
             if isinstance(answer, dict) and answer.get("vitals"):

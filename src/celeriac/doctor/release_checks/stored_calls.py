@@ -6,7 +6,7 @@ from difflib import get_close_matches
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from celery import Task
+from celery import Celery, Task
 from celery.utils.functional import arity_greater, head_from_fun
 lazy from pydantic import ValidationError
 
@@ -19,6 +19,7 @@ from celeriac.internals.validation import find_pydantic_validator
 from celeriac.message.arguments import declared_signature
 from celeriac.message.codec import body_to_bytes
 from celeriac.pending import StoredMessage
+from celeriac.protocols import BoundTask
 from celeriac.tasks.batched import is_batched, require_single_call_argument
 from celeriac.tasks.pickled import pickle_mismatch
 
@@ -39,14 +40,14 @@ class Call(NamedTuple):
     """
 
     task: str
-    args: Sequence[Any] | None = None
-    kwargs: Mapping[str, Any] = {}
+    args: Sequence[object] | None = None
+    kwargs: Mapping[str, object] = {}
     queue: str | None = None
 
 
 def as_letter(stored: StoredMessage) -> Letter:
     """Return a pending message in the form that `decode_call` reads."""
-    message: Any = to_kombu_message(stored)
+    message = to_kombu_message(stored)
     body = body_to_bytes(message.body)
     return Letter(
         id="",
@@ -74,14 +75,14 @@ def later_calls(call: DecodedCall) -> Iterator[Call]:
         yield from _calls_in_signature(errback, [_FAILURE])
 
 
-def _mapped_calls(name: str, kwargs: Mapping[str, Any]) -> Iterator[Call]:
+def _mapped_calls(name: str, kwargs: Mapping[str, object]) -> Iterator[Call]:
     if isinstance(task := _as_dict(kwargs.get("task")).get("task"), str):
         for item in _as_list(kwargs.get("it")):
             is_spread = name != "celery.map"
             yield Call(task, (item if isinstance(item, list | tuple) else None) if is_spread else [item])
 
 
-def actual_arguments(task: Any, call: Call) -> Sequence[Any] | None:
+def actual_arguments(task: BoundTask, call: Call) -> Sequence[object] | None:
     """Return the positional arguments that a task will receive, or None if they are unknown."""
     if not call.args or call.args[0] is not _FAILURE:
         return call.args
@@ -135,13 +136,13 @@ def _calls_in_signature(signature: object, leading: list[Any] | None) -> Iterato
         yield from _calls_in_signature(part, supplied)
 
 
-def _as_list(value: object) -> list[Any]:
+def _as_list(value: object) -> list[object]:
     if isinstance(value, dict):
         return [value]
     return list(value) if isinstance(value, list | tuple) else []
 
 
-def _as_dict(value: object) -> dict[str, Any]:
+def _as_dict(value: object) -> dict[str, object]:
     return value if isinstance(value, dict) else {}
 
 
@@ -150,7 +151,7 @@ def can_check_arguments(task: Any) -> bool:
     return bool(task.typing) and task.__class__.__call__ is Task.__call__
 
 
-def argument_doubt(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def argument_doubt(task: BoundTask, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
     """Return why a call without an `argument_mismatch` may still be rejected, or None if it is certain to fit."""
     if can_check_arguments(task) and is_batched(getattr(task, "policy", None)):
         return None
@@ -163,11 +164,11 @@ def argument_doubt(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) ->
     return _model_mismatch(task, args, kwargs) if not can_check_arguments(task) else None
 
 
-def _awaits_result(args: Sequence[Any]) -> bool:
+def _awaits_result(args: Sequence[object]) -> bool:
     return any(argument is _RESULT for argument in args)
 
 
-def _model_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def _model_mismatch(task: BoundTask, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
     validate = find_pydantic_validator(task.__class__)
     if validate is None or _awaits_result(args):
         return None
@@ -185,7 +186,7 @@ def _model_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -
     return None
 
 
-def argument_mismatch(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def argument_mismatch(task: BoundTask, args: Sequence[object], kwargs: Mapping[str, object]) -> str | None:
     """Return why a task's function would reject these arguments, or None if it would not."""
     if reason := pickle_mismatch(task, args, kwargs):
         return reason
@@ -211,7 +212,7 @@ def _class_argument_check(task_class: Any) -> Any:
     return head_from_fun(task_class.run, bound=inspect.isfunction(inspect.getattr_static(task_class, "run")))
 
 
-def likely_new_name(app: Any, name: str) -> str | None:
+def likely_new_name(app: Celery, name: str) -> str | None:
     """Return the registered task that an unknown one was most likely renamed to, or None if there is no good guess."""
     known = sorted(each for each in app.tasks if not each.startswith(("celery.", "celeriac.")))
     module, _, function = name.rpartition(".")

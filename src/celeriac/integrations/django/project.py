@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
-from typing import Any
 
 from celery import Celery
 from django.apps import AppConfig
@@ -98,7 +97,7 @@ def _create_celery_app(plan: Plan) -> Celery:
 _is_checking: ContextVar[bool] = ContextVar("celeriac-django-check", default=False)
 
 
-def run_plan_system_check(app_configs: Sequence[AppConfig] | None = None, **_: Any) -> list[CheckMessage]:
+def run_plan_system_check(app_configs: Sequence[AppConfig] | None = None, **_: object) -> list[CheckMessage]:
     """Return the plan's problems as check messages, with ids such as "celeriac.PLAN-012"."""
     try:
         plan = project_plan()

@@ -63,7 +63,7 @@ def read_container_commands(texts: Mapping[Path, str]) -> dict[Path, list[Servic
     """
 
     @cache
-    def load(path: Path) -> list[Any]:
+    def load(path: Path) -> list[object]:
         return list(YAML().load_all(texts.get(Path(os.path.normpath(path)), "")))
 
     definitions: list[_Definition] = []
@@ -311,15 +311,15 @@ def _mapping(value: Any) -> Any:
     return value if isinstance(value, dict) else {}
 
 
-def _read_words(settings: Mapping[str, Any], key: str) -> str | None:
+def _read_words(settings: Mapping[str, object], key: str) -> str | None:
     return None if settings.get(key) is None else _join_words(settings[key])
 
 
-def _read_compose_words(service: Mapping[str, Any], key: str) -> str | None:
+def _read_compose_words(service: Mapping[str, object], key: str) -> str | None:
     words = _read_words(service, key)
     # `$$` leaves a variable to the container's shell.
     return None if words is None else words.replace("$$", "$")
 
 
-def _join_words(words: Any) -> str:
+def _join_words(words: object) -> str:
     return shlex.join(map(str, words)) if isinstance(words, list) else str(words).replace("\\\n", "").strip()

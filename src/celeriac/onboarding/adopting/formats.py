@@ -281,7 +281,7 @@ def _parse_document(path: Path, text: str) -> Any:
     return YAML(typ="safe").load(text)
 
 
-def _walk(value: Any, keys: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+def _walk(value: object, keys: tuple[str, ...]) -> Iterator[tuple[str, str]]:
     """Yield each text that mentions Celery, with its dotted key. A list of single words is one command."""
     if isinstance(value, dict):
         for key, item in value.items():

@@ -68,7 +68,7 @@ def compare_next_calls(app: Celery, *, may_connect: bool) -> ScheduleComparison:
     return result
 
 
-def _read_rows(*, may_connect: bool) -> dict[str, Any]:
+def _read_rows(*, may_connect: bool) -> dict[str, object]:
     rows = import_module("django_celery_beat.models").PeriodicTask.objects.all()
     connection = import_module("django.db").connections[rows.db]
     if connection.vendor == "sqlite":

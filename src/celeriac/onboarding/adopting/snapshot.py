@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+lazy from celery import Celery
 lazy from celery.app.defaults import SETTING_KEYS
 lazy from celery.app.task import extract_exec_options
 lazy from celery.exceptions import QueueNotFound
@@ -34,6 +35,7 @@ lazy from celeriac.onboarding.adopting.next_calls import compare_next_calls
 lazy from celeriac.plan import read_plan
 lazy from celeriac.plan.app_urls import AppUrls
 lazy from celeriac.plan.executors import TIME_LIMITS
+lazy from celeriac.protocols import BoundTask
 lazy from celeriac.runtime import configured_plan
 
 #: The audit events of network access. Clients written in C, such as psycopg2, do not raise them.
@@ -137,7 +139,7 @@ class AppSnapshot(msgspec.Struct, kw_only=True):
     queues: dict[str, Any]
     declarations: dict[str, dict[str, Any]]
     tasks: dict[str, dict[str, Any]]
-    schedules: dict[str, dict[str, Any]]
+    schedules: dict[str, dict[str, object]]
     is_django: bool
     has_database_schedules: bool = False
     connected: list[str]
@@ -178,7 +180,7 @@ def intercept_network_connections(
     """Return a list to which each attempted connection is added. Unless `allow` is set, the attempts fail."""
     attempts: list[str] = []
 
-    def record_or_block_connection_attempt(event: str, arguments: tuple[Any, ...]) -> None:
+    def record_or_block_connection_attempt(event: str, arguments: tuple[object, ...]) -> None:
         if event in _NETWORK_EVENTS:
             address = str(arguments[1] if event == "socket.connect" else arguments[:2])
             if address not in attempts:
@@ -263,7 +265,7 @@ def _start_as_sender(trial: Trial) -> None:
         import_module("django").setup()
 
 
-def _compare_next_calls(app: Any, request: SnapshotRequest) -> ScheduleComparison:
+def _compare_next_calls(app: Celery, request: SnapshotRequest) -> ScheduleComparison:
     try:
         return compare_next_calls(app, may_connect=request.allow_connections)
     except Exception as error:  # An invalid entry would also stop Celery's beat, but not the workers.
@@ -295,7 +297,7 @@ def _has_django_celery_management_command() -> bool:
     )
 
 
-def _find_app_variables(app: Any, app_path: str) -> tuple[AppVariable, AppVariable]:
+def _find_app_variables(app: Celery, app_path: str) -> tuple[AppVariable, AppVariable]:
     """Return the variable that `app_path` refers to, and the one in the module that creates the app."""
     module, _, attribute = app_path.partition(":")
     parent, _, last = module.rpartition(".")
@@ -354,7 +356,7 @@ def _iter_beat_schedule_entries(schedule: Any) -> Iterator[tuple[str, Any]]:
         yield str(name), entry if isinstance(entry, dict) else {"entry": entry}
 
 
-def _result_backend_class_name(app: Any) -> str:
+def _result_backend_class_name(app: Celery) -> str:
     try:
         # Celery has one class for Redis with and without TLS, and Celeriac has two.
         return type(app.backend).__qualname__.removeprefix("Tls")
@@ -362,7 +364,7 @@ def _result_backend_class_name(app: Any) -> str:
         return f"{type(error).__name__}: {error}"
 
 
-def _snapshot_task_options_and_route(app: Any, task: Any) -> dict[str, Any]:
+def _snapshot_task_options_and_route(app: Celery, task: BoundTask) -> dict[str, object]:
     options = {name: value for name, value in extract_exec_options(task).items() if value is not None}
     # Stock Celery copies the app's time limits to each task. With a plan, the worker applies them.
     time_limits = {name: options.pop(name, app.conf[f"task_{name}"]) for name in TIME_LIMITS}
@@ -394,7 +396,7 @@ def _snapshot_queue_declaration(queue: Any) -> dict[str, Any]:
     }
 
 
-def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
+def _find_settings_unknown_to_celery(app: Celery) -> Iterator[str]:
     """Yield the settings of the project that Celery does not know."""
     conf = app.conf
     prefix = (conf.prefix or "").upper()
@@ -416,7 +418,7 @@ def _find_settings_unknown_to_celery(app: Any) -> Iterator[str]:
                 yield name.lower()
 
 
-def _keys_of_config_layer(layer: Any) -> list[Any]:
+def _keys_of_config_layer(layer: Any) -> list[object]:
     try:
         return list(layer)
     except TypeError, RuntimeError:
@@ -429,7 +431,7 @@ def _looks_like_celery_setting_name(name: str) -> bool:
     )
 
 
-def to_json_value(value: Any) -> Any:
+def to_json_value(value: object) -> Any:
     """Convert a value to JSON types. Durations become seconds, and other objects become their name or repr."""
     if value is None or isinstance(value, bool | int | float | str):
         return value

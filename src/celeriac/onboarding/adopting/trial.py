@@ -7,7 +7,6 @@ from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from types import CodeType, FrameType, ModuleType
-from typing import Any
 
 import msgspec
 
@@ -78,7 +77,7 @@ def _append_line_on_execution(file: str, line: str) -> None:
             sys.setprofile(None)
             exec(line, frame.f_globals)  # noqa: S102 - our own statement
 
-    def watch_for_file(event: str, arguments: tuple[Any, ...]) -> None:
+    def watch_for_file(event: str, arguments: tuple[object, ...]) -> None:
         if event != "exec":
             return
         code = arguments[0]

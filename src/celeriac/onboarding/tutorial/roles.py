@@ -43,7 +43,7 @@ class TaskCall:
     """A task name and its arguments."""
 
     task: str
-    args: tuple[Any, ...] = ()
+    args: tuple[object, ...] = ()
 
     def signature(self, app: Celery) -> Signature:
         return app.signature(self.task, args=self.args)
@@ -69,7 +69,7 @@ class TutorialTasks:
     flaky: TaskCall | None = None
     asked: Callable[[], int] | None = None
     failing: TaskCall | None = None
-    mended: tuple[Any, ...] | None = None
+    mended: tuple[object, ...] | None = None
     schedule: str | None = None
     ticking: Callable[[], AbstractContextManager[str]] | None = None
     expires_s: float | None = None
@@ -124,7 +124,7 @@ def parse_tutorial_task_settings(values: Mapping[str, Any], app: Celery, *, at: 
     )
 
 
-def _resolve_task_name(app: Celery, name: Any, role: str, at: str) -> str:
+def _resolve_task_name(app: Celery, name: object, role: str, at: str) -> str:
     known = sorted(task for task in app.tasks if not task.startswith("celery."))
     if name in known:
         return str(name)
@@ -142,7 +142,9 @@ def _resolve_task_name(app: Celery, name: Any, role: str, at: str) -> str:
     )
 
 
-def _require_task_accepts_arguments(app: Celery, name: str, args: Sequence[Any], role: str, at: str) -> None:
+def _require_task_accepts_arguments(
+    app: Celery, name: str, args: Sequence[object], role: str, at: str
+) -> None:
     """Raise TutorialError if a task does not accept these arguments."""
     mismatch = describe_argument_mismatch(app.tasks[name], args, {})
     if mismatch:
@@ -154,7 +156,7 @@ def _require_task_accepts_arguments(app: Celery, name: str, args: Sequence[Any],
         )
 
 
-def _is_non_string_sequence(value: Any) -> bool:
+def _is_non_string_sequence(value: object) -> bool:
     return isinstance(value, Sequence) and not isinstance(value, str | bytes)
 
 

@@ -233,7 +233,7 @@ class TutorialSession:
         return name
 
     @property
-    def _task_expiry_options(self) -> dict[str, Any]:
+    def _task_expiry_options(self) -> dict[str, object]:
         return {} if self.roles.expires_s is None else {"expires": self.roles.expires_s}
 
     def _remember_sent_task_id(self, result: AsyncResult) -> str:

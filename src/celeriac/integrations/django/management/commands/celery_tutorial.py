@@ -129,7 +129,7 @@ def _temporary_periodic_task(call: TaskCall) -> Iterator[str]:
             interval.delete()
 
 
-def _parse_json_list(text: str) -> list[Any]:
+def _parse_json_list(text: str) -> list[object]:
     try:
         parsed = json.loads(text)
     except ValueError as error:
