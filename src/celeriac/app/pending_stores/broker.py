@@ -273,14 +273,10 @@ class BrokerPendingStore:
         """Remove tasks by fetching them. This cannot filter, because requeueing counts as a failed delivery."""
         if selection != TaskFilter(spared=selection.spared) or not self._capabilities.hands_out:
             raise self._unsupported_operation_error("remove individual tasks from its queues")
-
-        def revoke_unless_spared(messages: Sequence[StoredMessage]) -> Collection[str]:
-            return revoke([message for message in messages if message.id not in selection.spared])
-
         for state in self._nonempty_queues(queue):
             with self._open_channel(BrokerSettings.from_app(self._system.app, self._plan)) as channel:
                 yield from _fetch_and_revoke_queued_tasks(
-                    Queue(state.name, channel=channel), state.ready, revoke_unless_spared
+                    Queue(state.name, channel=channel), state.ready, revoke
                 )
         if DELAYED in self._read_queue_states():
             raise self._unsupported_operation_error("remove scheduled tasks")
