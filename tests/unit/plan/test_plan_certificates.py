@@ -6,7 +6,7 @@ import pytest
 from celery import Celery
 
 import celeriac
-from celeriac.app.checks.certificates import find_unchecked_certificates
+from celeriac.app.checks.ineffective_setups import find_unchecked_certificates
 from celeriac.app.checks.verification import require_plan_in_effect
 from celeriac.errors import PlanError
 from celeriac.plan import Plan, check

@@ -25,7 +25,7 @@ from celeriac.onboarding.adopting.schedule_comparison import ScheduleComparison
 from celeriac.onboarding.adopting.trial import Edit, apply_edits_on_import
 lazy from celeriac.app import load_app
 lazy from celeriac.app.checks.caches import find_caches_beside_stores
-lazy from celeriac.app.checks.certificates import find_unchecked_certificates
+lazy from celeriac.app.checks.ineffective_setups import find_unchecked_certificates
 lazy from celeriac.app.checks.misrouting import other_apps_with_tasks
 lazy from celeriac.app.checks.verification import find_unapplied_settings
 lazy from celeriac.internals.app_lookup import find_app

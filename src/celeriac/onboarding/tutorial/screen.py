@@ -83,13 +83,13 @@ class TutorialScreen:
         """Print a hint that directs the user's attention."""
         self._print_indented(Text.assemble(("Look:", "bold yellow"), f" {' '.join(text.split())}"))
 
-    def print_passed_check(self, claim: str) -> None:
+    def print_passed_check(self, statement: str) -> None:
         """Print a check that passed."""
-        self._print_check_result(self._unicode_or_ascii("✓", "ok"), "bold green", claim)
+        self._print_check_result(self._unicode_or_ascii("✓", "ok"), "bold green", statement)
 
-    def print_failed_check(self, claim: str) -> None:
+    def print_failed_check(self, statement: str) -> None:
         """Print a check that failed."""
-        self._print_check_result(self._unicode_or_ascii("✗", "NO"), "bold red", claim)
+        self._print_check_result(self._unicode_or_ascii("✗", "NO"), "bold red", statement)
 
     def print_warning(self, text: str) -> None:
         """Print a line in red."""
@@ -121,11 +121,11 @@ class TutorialScreen:
     def _print_indented(self, text: Text, by: int = 2) -> None:
         self._console.print(Padding(text, (0, 0, 0, by), expand=False))
 
-    def _print_check_result(self, mark: str, style: str, claim: str) -> None:
+    def _print_check_result(self, mark: str, style: str, statement: str) -> None:
         row = Table.grid(padding=(0, 1))
         row.add_column(no_wrap=True)
         row.add_column(overflow="fold")
-        row.add_row(Text(mark, style=style), Text(sanitize(claim)))
+        row.add_row(Text(mark, style=style), Text(sanitize(statement)))
         self._console.print(Padding(row, (0, 0, 0, 2), expand=False))
 
     def _render_queue_bar_chart(self, counts: Sequence[QueueMessageCounts], longest: int) -> Padding:

@@ -156,19 +156,19 @@ class TutorialSession:
                 )
         return True
 
-    def print_check_and_raise_if_failed(self, claim: str, *, held: bool, found: str = "") -> None:
-        """Print `claim` as a passed check if `held` is true, and otherwise as a failed one.
+    def print_check_and_raise_if_failed(self, statement: str, *, held: bool, found: str = "") -> None:
+        """Print `statement` as a passed check if `held` is true, and otherwise as a failed one.
 
         Raises:
             TutorialError: If the check failed. The message includes `found`.
         """
         if held:
-            self.screen.print_passed_check(claim)
+            self.screen.print_passed_check(statement)
             return
-        self.screen.print_failed_check(claim)
+        self.screen.print_failed_check(statement)
         raise self._tutorial_error(
             "TUTOR-010",
-            f"a check failed: {claim}; {found or self._describe_queue_counts()}",
+            f"a check failed: {statement}; {found or self._describe_queue_counts()}",
             self._recent_subprocess_output(),
         )
 
