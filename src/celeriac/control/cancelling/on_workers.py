@@ -1,4 +1,4 @@
-"""Has the workers cancel the tasks of a chain, a group or a chord, because the broker cannot be searched for them."""
+"""Asks the workers for what the broker cannot show: the tasks of a canvas, and those that are still stopping."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -54,3 +54,16 @@ def cancel_on_workers(plan: Plan, app: Celery, names: Sequence[str]) -> WorkerRe
             f"release or stock Celery: {workers}."
         )
     return WorkerReplies(dict(held), warnings)
+
+
+def query_stopping_tasks(plan: Plan, app: Celery, workers: Sequence[str] | None) -> dict[str, list[str]]:
+    """Return the terminated tasks that are still cleaning up, for each worker that replies. None asks all workers."""
+    with open_remote_control(plan, app) as control:
+        replies = control.broadcast(
+            "celeriac_worker",
+            arguments={"stopping": True},
+            destination=workers and list(workers),
+            reply=True,
+            timeout=REPLY_TIMEOUT_S,
+        )
+    return {worker: fields.get("stopping", []) for reply in replies or () for worker, fields in reply.items()}
