@@ -102,24 +102,6 @@ def query_worker_states(plan: Plan, app: Celery, names: Sequence[str] | None = N
     ]
 
 
-def query_stopping_tasks(plan: Plan, app: Celery, workers: Sequence[str] | None) -> dict[str, str]:
-    """Return the terminated tasks that are still cleaning up, each with its worker. None asks all workers."""
-    with open_remote_control(plan, app) as control:
-        replies = control.broadcast(
-            "celeriac_worker",
-            arguments={"stopping": True},
-            destination=workers and list(workers),
-            reply=True,
-            timeout=REPLY_TIMEOUT_S,
-        )
-    return {
-        task_id: worker
-        for reply in replies or ()
-        for worker, fields in reply.items()
-        for task_id in fields.get("stopping", ())
-    }
-
-
 def query_consumed_queues(plan: Plan, app: Celery) -> list[str]:
     """Return the names of the queues that the workers say they consume."""
     with open_remote_control(plan, app) as control:
