@@ -25,6 +25,7 @@ lazy from celeriac.app.checks.policies import find_policy_problems, find_unused_
 lazy from celeriac.app.checks.task_names import find_duplicate_task_names
 lazy from celeriac.app.checks.verification import find_unapplied_settings
 lazy from celeriac.app.deployment.store_locations import StoreLocations
+lazy from celeriac.app.deployment.unanswered import collecting_unanswered, describe_unanswered
 lazy from celeriac.doctor.release_checks.pending_work import ReleaseReport, check_release
 lazy from celeriac.executors.fork_hazards import find_fork_hazards
 lazy from celeriac.executors.interruptible import find_limits_that_pools_can_exceed
@@ -68,7 +69,8 @@ def check_command(
 ) -> int:
     """Check the plan: queues, pools, tasks, schedules, limits.
 
-    It also reports what would refuse a worker or a send, as far as the plan's servers respond. --no-app contacts none.
+    It also reports what would refuse a worker or a send, and names each server that it could not ask. --no-app
+    contacts none.
 
     With --pending, also compare the code with the pending tasks, dead letters and schedules, and with the release that
     the workers have recorded. The verdict is safe, broken or unknown. It only reads.
@@ -83,15 +85,10 @@ def check_command(
     if ignored_tasks and not pending:
         raise click.UsageError("--ignore-task requires --pending")
 
-    problems, release = _run_checks(project, no_app, pending, ignored_queues, ignored_tasks)
+    with collecting_unanswered() as unanswered:
+        problems, release = _run_checks(project, no_app, pending, ignored_queues, ignored_tasks)
     errors = [problem for problem in problems if problem_severity(problem) == "error"]
-    is_unknown = release is None or release.verdict == "unknown"
-    if errors:
-        exit_code = 1
-    elif pending and is_unknown:
-        exit_code = 4
-    else:
-        exit_code = 0
+    exit_code = 1 if errors else _exit_code_without_errors(pending, release)
 
     if as_json:
         document: dict[str, object] = {
@@ -107,6 +104,7 @@ def check_command(
                 }
                 for problem in problems
             ],
+            "not_checked": unanswered,
         }
         if pending:
             document["pending"] = release
@@ -116,11 +114,18 @@ def check_command(
         echo(f"{problem_severity(problem)}: {problem}", err=True)
     if pending:
         _print_release_coverage(project, release)
+    if unanswered:
+        echo(f"not checked: {describe_unanswered(unanswered)}", fg="yellow", err=True)
     if errors:
         echo(format_count(len(errors), "error"), err=True)
     if exit_code == 0:
-        _print_passed_check(project, no_app, pending, warnings=len(problems))
+        _print_passed_check(project, no_app, pending, warnings=len(problems), unanswered=unanswered)
     return exit_code
+
+
+def _exit_code_without_errors(pending: bool, release: ReleaseReport | None) -> int:
+    is_unknown = release is None or release.verdict == "unknown"
+    return 4 if pending and is_unknown else 0
 
 
 def _run_checks(
@@ -163,7 +168,9 @@ def _find_problems_of_workers(project: Project) -> list[PlanError]:
     return [*find_fork_hazards(plan, app), *check_tasks_without_app(app, plan)]
 
 
-def _print_passed_check(project: Project, no_app: bool, pending: bool, *, warnings: int) -> None:
+def _print_passed_check(
+    project: Project, no_app: bool, pending: bool, *, warnings: int, unanswered: list[str]
+) -> None:
     plan = project.declared_plan
     if not pending:
         is_broker_chosen = plan.brokers or (not no_app and project.plan.because)
@@ -179,6 +186,8 @@ def _print_passed_check(project: Project, no_app: bool, pending: bool, *, warnin
     summary = f"{plan.source or plan.app}: OK ({', '.join(counts)})"
     if warnings:
         summary += f", with {format_count(warnings, 'warning')}"
+    if unanswered:
+        summary += f", but not checked against the {' or the '.join(unanswered)}"
     echo(summary)
 
 
@@ -205,7 +214,7 @@ def _find_problems_of_pool_apps(project: Project) -> Iterator[PlanError]:
 
 def _find_problems_of_servers(project: Project) -> list[PlanError]:
     if project.declared_plan.brokers:
-        return []
+        return forecast_from_servers(project.plan_with_reachable_broker())
     plan = project.plan
     former = StoreLocations(plan).find_former_stores() if plan.state_folder.exists() else []
     return [*(store.as_error("warning") for store in former), *forecast_from_servers(plan)]

@@ -35,3 +35,15 @@ def test_both_commands_ask_the_servers_in_a_fresh_checkout(project, tmp_path):
         assert "celeriac.PLAN-412" in deploy.stderr
         assert client.dbsize() == 0
     assert not (shop.folder / ".celeriac").exists()
+
+
+@pytest.mark.slow
+def test_both_commands_name_a_server_that_they_could_not_ask(project, tmp_path):
+    with running_redis(tmp_path) as server:
+        shop = project(environ={"CELERY_BROKER_URL": server.url})
+        shop.write("manage.py", MANAGE)
+        assert "not checked" not in shop.celeriac("check").stdout
+    checked = shop.celeriac("check")
+    assert checked.returncode == 0
+    assert "but not checked against the broker" in checked.stdout
+    assert "Not checked: the broker" in shop.run(sys.executable, "manage.py", "check", "--deploy").stderr

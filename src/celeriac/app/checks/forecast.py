@@ -1,6 +1,7 @@
 """The refusals that a plan's processes would meet, found before they are deployed. Nothing is written."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import get_args
 
 from celery import Celery
@@ -11,11 +12,16 @@ from celeriac.app.deployment.broker_notes import TIMEOUT_S
 from celeriac.app.deployment.occupancy import OCCUPIED_STORES, occupancy_of
 from celeriac.app.deployment.queue_owners import QueueOwners
 from celeriac.app.deployment.store_record import RECORDED_STORES, StoreRecord
+from celeriac.coordination import open_coordination
 from celeriac.errors import OtherStore, PlanError, Severity, StartRefused
 from celeriac.plan import Plan
 from celeriac.plan.default_files import ends_before_broker, is_development, store_named
-from celeriac.plan.stores import StoreName
+from celeriac.plan.stores import StoreName, main_stores_of
 from celeriac.runtime import Role, start_checks_of
+from celeriac.transports.settings import BrokerSettings
+
+#: How long `check` waits for the records of each server. Unlike a send, it has no customer waiting.
+_PATIENCE_S = 10.0
 
 
 def forecast_from_plan(plan: Plan, app: Celery | None) -> list[PlanError]:
@@ -46,13 +52,24 @@ def forecast_from_plan(plan: Plan, app: Celery | None) -> list[PlanError]:
 
 def forecast_from_servers(plan: Plan) -> list[PlanError]:
     """Return the refusals that follow from the servers' settings and records, as far as they respond."""
+    _import_drivers(plan)
     unsafe = find_unsafe_servers(plan, ("broker", "coordination", "results"), TIMEOUT_S)
-    return [*map(_as_problem, unsafe), *forecast_from_records(plan)]
+    return [*map(_as_problem, unsafe), *forecast_from_records(plan, _PATIENCE_S)]
 
 
-def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
+def _import_drivers(plan: Plan) -> None:
+    """Import them before any timeout starts, which a busy machine would use up. This does not connect."""
+    with suppress(Exception):  # Each client library has its own errors. Asking the broker fails again.
+        _ = BrokerSettings.from_plan(plan).create_connection(TIMEOUT_S).transport
+    for store in main_stores_of(plan):
+        if store.name in RECORDED_STORES and not store.is_local:
+            with suppress(Exception):
+                open_coordination(store.url, plan.folder).close()
+
+
+def forecast_from_records(plan: Plan, timeout_s: float = TIMEOUT_S) -> Iterator[PlanError]:
     """Yield the refusals that follow from what running and earlier processes have recorded."""
-    record = StoreRecord(plan)
+    record = StoreRecord(plan, timeout_s)
     if not record.is_available:
         return
     yield from map(_as_problem, record.find_refusals(RECORDED_STORES, needed=()))
@@ -62,11 +79,11 @@ def forecast_from_records(plan: Plan) -> Iterator[PlanError]:
             message = f"{other.message} A process that needs it would be refused on this disk."
             yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
     consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
-    if rival := QueueOwners(plan, consumed).find_rival():
+    if rival := QueueOwners(plan, consumed, timeout_s).find_rival():
         yield _as_problem(rival)
     for occupied in OCCUPIED_STORES:
         try:
-            occupancy_of(plan, occupied).require_no_rival()
+            occupancy_of(plan, occupied, timeout_s).require_no_rival()
         except OtherStore as error:
             yield _as_problem(error)
 

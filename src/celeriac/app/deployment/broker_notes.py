@@ -5,9 +5,11 @@ from contextlib import contextmanager, suppress
 
 from celery.exceptions import SoftTimeLimitExceeded
 
+from celeriac.app.deployment.unanswered import note_unanswered
 from celeriac.events import emit
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.plan import Plan
+from celeriac.plan.brokers import capabilities_of
 from celeriac.system.deadlines import call_with_timeout
 from celeriac.transports.driver import NoteStore
 from celeriac.transports.registry import driver_of
@@ -46,6 +48,8 @@ class BrokerNotes:
             raise
         except Exception:
             # Each client library has its own errors. Whatever uses the broker next reports them.
+            if capabilities_of(self._plan.broker).has_server:
+                note_unanswered("broker")
             return None
 
     def write(self, values: Mapping[str, str]) -> None:

@@ -27,6 +27,7 @@ from celeriac.app.deployment.releases import sqlite_file
 from celeriac.app.deployment.store_identity import refuses_connections
 from celeriac.app.deployment.store_locations import recorded_url
 from celeriac.app.deployment.store_record import without_user
+from celeriac.app.deployment.unanswered import note_unanswered
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.coordination import ABSENT, Coordination, VersionedValue, open_coordination, tables_exist
 from celeriac.coordination.documents import delete_document, overwrite_document
@@ -213,8 +214,11 @@ class ServerOccupancy(Occupancy):
         self._require_free(first.last, noted)
         if first.running is None or self._is_harmless(first.running, noted):
             return
-        with suppress(CoordinationError, RecordsError), self._open() as store:
-            self._wait_for_vacancy(store, first, range(_WATCH_S))
+        try:
+            with self._open() as store:
+                self._wait_for_vacancy(store, first, range(_WATCH_S))
+        except CoordinationError, RecordsError:
+            note_unanswered(self._store.title)
 
     @override
     def enter(self) -> None:
@@ -346,10 +350,13 @@ class ServerOccupancy(Occupancy):
 
     def _read_entries(self) -> _Entries:
         """Return no occupants if the store is unavailable. This creates no tables."""
-        with suppress(CeleriacError), deadline(self._timeout_s):
-            if tables_exist(self.url, self._plan.folder):
-                with self._open() as store:
-                    return self._load_entries(store)
+        try:
+            with deadline(self._timeout_s):
+                if tables_exist(self.url, self._plan.folder):
+                    with self._open() as store:
+                        return self._load_entries(store)
+        except CeleriacError:
+            note_unanswered(self._store.title)
         return _Entries(None, ABSENT, None)
 
     def _load_entries(self, store: Coordination) -> _Entries:

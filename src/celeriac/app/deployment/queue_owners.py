@@ -9,6 +9,7 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes
+from celeriac.app.deployment.unanswered import note_unanswered
 from celeriac.errors import BrokerError, StartRefused
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.plan import Plan
@@ -105,4 +106,5 @@ class QueueOwners:
                 if not consumer.is_expired and process_may_be_alive(consumer.host, consumer.pid)
             ]
             return [queue for queue in queues if any(queue in consumer.queues for consumer in live)]
+        note_unanswered("broker")
         return []
