@@ -249,7 +249,9 @@ def _is_eager(request: Context) -> bool:
 
 
 def _is_function_call(app: Celery, errback: Signature) -> bool:
-    return not errback.subtask_type and errback.task in app.tasks and is_called_as_function(errback)
+    # Unlike `in`, `get` finds a task by its former name.
+    is_known = not errback.subtask_type and app.tasks.get(errback.task) is not None
+    return is_known and is_called_as_function(errback)
 
 
 def _has_worker(app: Celery, errback: Signature) -> bool:

@@ -66,7 +66,8 @@ class _CallRevoker:
                 taken += filter(_holds_something, page)
         elif self._may_hold_something():
             fetched, taken = _fetch_calls(channel, queue)
-        started = JournalStore(flow.context).select_stored(message.headers["id"] for message in taken)
+        task_ids = [message.headers["id"] for message in taken]
+        started = JournalStore(flow.context).select_stored(task_ids) if task_ids else []
         owing = set(request_cleanups(flow, started, wakes=False))
         kept = [message for message in taken if message.headers["id"] in owing]
         yield fetched - len(kept)
