@@ -1,7 +1,6 @@
 """A task stops at a checkpoint when it is drained, paused, cancelled or too old."""
 
 from contextlib import suppress
-from types import SimpleNamespace
 
 import pytest
 from celery import chord
@@ -12,6 +11,7 @@ from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.listing.approvals import find_event_waits
 from celeriac.flow.interventions.overrides import PauseAndOverrideStore
+from celeriac.pending import TaskRemovalResult
 from celeriac.runtime import System
 from celeriac.steps.runs.task_run import CURRENT_RUN
 from celeriac.tasks import deferring
@@ -79,7 +79,7 @@ def test_cancel_reaches_a_sleeping_task_on_a_broker_that_cannot_remove_it(shop, 
     result = load.delay()
     shop.drain()
     monkeypatch.setattr(cancelling.stopping, "supports_remote_control", lambda app: False)
-    monkeypatch.setattr(PendingTasks, "remove", lambda *_, **__: SimpleNamespace(ids=(), gaps=()))
+    monkeypatch.setattr(PendingTasks, "remove", lambda *_, **__: TaskRemovalResult(()))
     assert cancelling.cancel(shop.plan, shop.app, [result.id]).told == (result.id,)
     shop.wake()
     assert (shop.drain(), shop.ran, result.state) == (1, [], "REVOKED")
