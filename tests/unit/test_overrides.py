@@ -5,6 +5,7 @@ import inspect
 import pkgutil
 import subprocess
 import sys
+from annotationlib import Format
 from collections.abc import Iterator
 from inspect import Parameter
 from typing import Any
@@ -43,7 +44,8 @@ BY_PLACE = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 def narrower(own: Any, theirs: Any) -> str | None:
     """Say how `own` takes less than `theirs`; None if it does not. Names of what must be given may differ."""
-    mine, other = (list(inspect.signature(each).parameters.values()) for each in (own, theirs))
+    signatures = (inspect.signature(each, annotation_format=Format.FORWARDREF) for each in (own, theirs))
+    mine, other = (list(signature.parameters.values()) for signature in signatures)
     kinds = {each.kind for each in mine}
     placed, others_placed = ([each for each in some if each.kind in BY_PLACE] for some in (mine, other))
     if any(each.kind is Parameter.VAR_POSITIONAL for each in other):

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 
 import click
 lazy from celery import Celery
@@ -294,8 +295,9 @@ def _find_further_problems(
 
 
 def _omit_known(problems: Iterable[CeleriacError], known: list[CeleriacError]) -> list[CeleriacError]:
-    reported = {(problem.code, problem.at) for problem in known}
-    return [problem for problem in problems if (problem.code, problem.at) not in reported]
+    identify = attrgetter("code", "at")
+    reported = set(map(identify, known))
+    return [problem for problem in problems if identify(problem) not in reported]
 
 
 def _find_problems_if_loadable(project: Project) -> list[CeleriacError]:
