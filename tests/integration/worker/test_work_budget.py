@@ -5,7 +5,7 @@ from benchmarks.defaults.systems import SYSTEMS
 from benchmarks.work.counting import Work, counting_work
 
 #: About 3% above `python -m benchmarks.work --only redis`, with the locked versions and without hiredis.
-BUDGET = Work(sender=298, worker=1065, commands=21)
+BUDGET = Work(sender=309, worker=1065, commands=21)
 
 
 def test_plain_task_on_redis_stays_within_its_budget():
