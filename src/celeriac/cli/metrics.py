@@ -6,7 +6,6 @@ lazy import threading
 import click
 
 from celeriac.cli.context import Project, pass_project
-from celeriac.runtime import System
 lazy from celeriac.app.pending_stores.monitor import PendingTaskCounter
 lazy from celeriac.control.broker import count_dead_letters, read_paused_queues
 lazy from celeriac.control.fleet.work import BrokerQueueStateReader, RunnableAndRunningTaskCounter
@@ -24,6 +23,7 @@ lazy from celeriac.observe.metrics.sources import OutboxSource, ScheduleReading,
 lazy from celeriac.plan import Plan
 lazy from celeriac.plan.tables.observing import Metrics
 lazy from celeriac.records.incidents import read_open_incidents
+lazy from celeriac.runtime import System
 lazy from celeriac.supervise.parent_link import notify_ready
 lazy from celeriac.system.stopping import stop_on_signals
 

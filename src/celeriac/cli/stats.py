@@ -9,12 +9,12 @@ import click
 from celeriac.cli.completion import complete_queue_names, complete_task_names
 from celeriac.cli.context import Project, pass_observing_project
 from celeriac.cli.output import echo, json_option, print_json, print_table
-from celeriac.runtime import System
 from celeriac.units import format_count, format_latency
 lazy from celeriac.doctor.advice import read_pool_advice
 lazy from celeriac.observe.sizing import MIB
 lazy from celeriac.observe.task_stats import Percentiles, compute_task_statistics
 lazy from celeriac.records.stats import PERIODS, StatsStore
+lazy from celeriac.runtime import System
 
 
 @click.command()
