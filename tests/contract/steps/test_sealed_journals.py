@@ -1,9 +1,11 @@
-"""The names of an encrypted task's steps are stored encrypted, once no worker of release 0.8 can be running."""
+"""An encrypted task stores no plain step name, once no worker of release 0.8 can be running, and no plain error."""
 
 import time
 from contextlib import closing
 
+import msgspec
 import pytest
+from celery.exceptions import Reject
 from msgspec.structs import replace
 
 import celeriac
@@ -15,6 +17,7 @@ from celeriac.flow.context import FlowContext
 from celeriac.plan import Security
 from celeriac.security.encryption import new_key
 from celeriac.steps import read_progress
+from celeriac.steps.children.reports import ChildReports
 from celeriac.steps.journals.administration import copy_journals, request_cleanups
 from celeriac.steps.journals.documents import JournalStore
 
@@ -125,3 +128,39 @@ def test_names_stay_readable_while_an_earlier_release_may_run(tmp_path, replaced
         releases._update(shop.plan, lambda _: [earlier])
         suspend(shop)
         assert any(b"zoe" in document for document in shop.documents()) != is_sealed
+
+
+@pytest.mark.parametrize("failure", ["raises", "rejects", "fails_before_start"])
+def test_the_exception_of_a_child_that_inherits_encryption_is_never_plain(tmp_path, monkeypatch, failure):
+    stored = []
+    add = ChildReports.add
+
+    def note_and_add(reports, child, state, value):
+        stored.append(msgspec.msgpack.encode(value))
+        add(reports, child, state, value)
+
+    def before_start(self, task_id, args, kwargs):
+        if failure == "fails_before_start":
+            raise ValueError(args[0])
+
+    def child(customer):
+        raise Reject(customer) if failure == "rejects" else ValueError(customer)
+
+    monkeypatch.setattr(ChildReports, "add", note_and_add)
+    policies = {"parent": Policy(encrypt=True)}
+    with closing(Shop(tmp_path, "sqlite:///flow.db", security=Security(keys=KEY), tasks=policies)) as shop:
+        task = shop.app.task(name="child", shared=False, before_start=before_start)(child)
+
+        @shop.task
+        def parent(customer):
+            try:
+                celeriac.call("child", task.s(customer))
+            except Exception as error:
+                shop.note(str(error))
+
+        parent.delay("zoe@example.com")
+        shop.drain()
+        assert stored
+        assert not any(b"zoe" in value for value in (*stored, *shop.documents()))
+        [caught] = shop.ran
+        assert failure == "rejects" or caught == "zoe@example.com"
