@@ -79,7 +79,7 @@ def _cancel_canvases(
     if not supports_remote_control(app):
         return result
     members: dict[str, set[str]] = {}
-    handled = {*result.ids, *result.ended}
+    handled = {*result.ids, *result.ended, *result.failed_cleanups}
     revoked: set[str] = set()
     on_workers = WorkerReplies({}, [])
     if not pending.broker.admin.is_searchable:
@@ -95,6 +95,9 @@ def _cancel_canvases(
                 sent |= tasks.sent
                 unsent |= tasks.unsent
         revoke_unsent_steps(plan, app, unsent - sent - revoked)
+        for task_id in unsent - sent - revoked:
+            # A chord's body that is not revoked yet would fail when its header is cancelled.
+            _end_unsent_step(app, task_id)
         revoked |= unsent - sent
         more = end_calls(plan, app, pending, sorted(sent - handled), abandon_cleanup=abandon_cleanup)
         if more.unknown:
@@ -166,6 +169,7 @@ def _with_members(result: CancelResult, members: CancelResult) -> CancelResult:
         stopped=result.stopped + members.stopped,
         told=result.told + members.told,
         compensating=result.compensating + members.compensating,
+        failed_cleanups=result.failed_cleanups + members.failed_cleanups,
         discarded=result.discarded + members.discarded,
         unseen=tuple(dict.fromkeys(result.unseen + members.unseen)),
         is_complete=result.is_complete and members.is_complete,
