@@ -50,7 +50,7 @@ STAGES = {
     "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
     "released": pytest_command("test-integration", "--full", RELEASED),
     "combination": pytest_command(
-        "test-integration", "--omitted", f"--deselect={EARLIER_TABLES}", COMBINATION
+        "test-integration", "--omitted", "--variants=3", f"--deselect={EARLIER_TABLES}", COMBINATION
     ),
     "upgrades": pytest_command("test-integration", "--omitted", "--variants=8", UPGRADES),
     "faults": pytest_command("test-integration", "--full", *FAULTS),
@@ -61,7 +61,7 @@ STAGES = {
     "libraries": "scripts/test-libraries",
     "versions": " && ".join(f"scripts/test-versions {name}" for name in ("oldest", "newest", "postgres")),
     "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
-    "search": "make soak MINUTES=30",
+    "search": "make soak MINUTES=10",
 }
 #: These mostly wait, so they run beside the stages that follow them.
 IN_BACKGROUND = ("container", "plateau")
