@@ -1,6 +1,7 @@
 """Every reason for ending a call has the same effects, whatever the call's state. A new reason joins `REASONS`."""
 
 import asyncio
+import contextvars
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, contextmanager, nullcontext, suppress
@@ -21,6 +22,7 @@ from celeriac.app.pending_stores import PendingTasks
 from celeriac.control import cancelling
 from celeriac.control.access.audit import read_audit_log
 from celeriac.control.actions.rescheduling import reschedule
+from celeriac.control.deadletters.discarding import LetterDiscarder
 from celeriac.errors import CoordinationUnavailable
 from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
@@ -381,15 +383,130 @@ def test_only_the_explicit_option_abandons_a_cleanup(shop, kind):
         raise ConnectionError
 
     _, task_id = start_job(shop, "suspended", kind, clean_up=clean_up)
-    for _ in range(2):
-        assert cancel(shop, task_id).compensating == (task_id,)
-        shop.drain()
+    assert cancel(shop, task_id).compensating == (task_id,)
+    shop.drain()
     shop.letters.discard(waiting_letters(shop))
     shop.drain()
-    assert shop.ran == ["began", "trying", "trying", "trying"]
+    assert shop.ran == ["began", "trying", "trying"]
     assert shop.letters.discard(waiting_letters(shop), abandon_cleanup=True).done
     settle(shop)
-    assert (len(shop.ran), waiting_letters(shop)) == (4, [])
+    assert (len(shop.ran), waiting_letters(shop)) == (3, [])
+
+
+@pytest.mark.parametrize(
+    ("state", "kind"),
+    [*product(["running", "suspended"], CLEANUPS), ("dead", "on_cancel"), ("retrying", "on_cancel")],
+)
+def test_cancelling_again_does_not_repeat_a_failed_cleanup(shop, state, kind):
+    def clean_up():
+        shop.note("trying")
+        raise ConnectionError
+
+    _, task_id = start_job(shop, state, kind, lambda task_id: cancel(shop, task_id), clean_up)
+    if state != "running":
+        cancel(shop, task_id)
+    settle(shop)
+    before = list(shop.ran), waiting_letters(shop)
+    again = cancel(shop, task_id)
+    settle(shop)
+    assert (again.failed_cleanups, again.count) == ((task_id,), 0)
+    assert (shop.ran, waiting_letters(shop)) == before
+    assert "trying" in shop.ran
+
+
+def start_family(shop, between, clean_up_child, is_parent_dead=True):
+    """Return the id of a parent whose descendant is dead. Both have a cleanup, and the tasks between them none."""
+
+    @shop.task
+    def child():
+        with celeriac.on_cancel("undo", clean_up_child):
+            celeriac.step("work", int, "not a number")
+
+    @shop.task
+    def middle(signature):
+        celeriac.call("next", shop.app.signature(signature))
+
+    signature = child.si()
+    for _ in range(between):
+        signature = middle.si(signature)
+    sibling = shop.task(lambda: None).si().set(countdown=3600)
+
+    @shop.task
+    def parent():
+        with celeriac.on_cancel("undo", shop.note, "parent"):
+            if is_parent_dead:
+                celeriac.call("next", signature)
+            else:
+                celeriac.call("next", group(signature, sibling), return_exceptions=True)
+
+    result = parent.delay()
+    shop.drain()
+    return result.id
+
+
+@pytest.mark.parametrize("between", [0, 1])
+@pytest.mark.parametrize(
+    ("reason", "is_parent_dead"), [("cancel", True), ("discard", True), ("cancel", False)]
+)
+@pytest.mark.parametrize("is_worker_quick", [False, True])
+def test_a_dead_child_cleans_up_before_its_parent(
+    shop, monkeypatch, reason, is_parent_dead, between, is_worker_quick
+):
+    task_id = start_family(shop, between, lambda: shop.note("child"), is_parent_dead)
+    end_dead_children = LetterDiscarder.end_dead_children
+
+    def work_first(discarder, missed):
+        contextvars.Context().run(shop.drain)
+        return end_dead_children(discarder, missed)
+
+    if is_worker_quick:
+        monkeypatch.setattr(LetterDiscarder, "end_dead_children", work_first)
+    if reason == "cancel":
+        cancel(shop, task_id)
+    else:
+        shop.letters.record_queued_letters()
+        shop.letters.discard(shop.letters.waiting_letter_ids_of_tasks([task_id]))
+    shop.drain()
+    shop.flow.end_wait(task_id)
+    settle(shop)
+    assert (shop.ran, waiting_letters(shop)) == (["child", "parent"], [])
+
+
+def test_cancelling_a_parent_again_does_not_repeat_the_failed_cleanup_of_its_child(shop):
+    def clean_up():
+        shop.note("trying")
+        raise ConnectionError
+
+    task_id = start_family(shop, 0, clean_up)
+    for _ in range(2):
+        cancel(shop, task_id)
+        settle(shop)
+    assert (shop.ran, len(waiting_letters(shop))) == (["trying", "parent"], 1)
+
+
+@pytest.mark.parametrize("form", ["chain", "chord", "chord of a chain", "chord of a group", "nested chord"])
+@pytest.mark.parametrize("state", ["queued", "suspended"])
+def test_a_workflow_that_is_cancelled_by_its_id_is_revoked_and_calls_no_errback(shop, form, state):
+    @shop.task
+    def job(*_):
+        with celeriac.on_cancel("undo", int):
+            celeriac.receive("never")
+
+    errback = shop.task(lambda: shop.note("errback")).si()
+    workflow = {
+        "chain": lambda: job.si() | job.si(),
+        "chord": lambda: chord([job.si(), job.si()], job.si()),
+        "chord of a chain": lambda: chord([job.si(), job.si()], job.si() | job.si()),
+        "chord of a group": lambda: chord([job.si(), job.si()], group(job.si(), job.si())),
+        "nested chord": lambda: chord([chord([job.si(), job.si()], job.si()), job.si()], job.si()),
+    }[form]()
+    result = workflow.on_error(errback).delay()
+    if state == "suspended":
+        shop.drain()
+    cancel(shop, result.id)
+    settle(shop)
+    assert {each.state for each in getattr(result, "results", [result])} == {"REVOKED"}
+    assert (shop.ran, waiting_letters(shop)) == ([], [])
 
 
 @pytest.mark.parametrize("state", ["suspended", "retrying", "dead"])

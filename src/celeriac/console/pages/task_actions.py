@@ -43,6 +43,8 @@ def cancel_task(
     outcome = cancelling.cancel(context.plan, context.app(), [task_id], abandon_cleanup=abandon_cleanup)
     if outcome.compensating:
         message = f"Task {task_id} is cancelled, and runs its cleanup before it ends."
+    elif outcome.failed_cleanups:
+        message = " ".join(map(cancelling.describe_failed_cleanup, outcome.failed_cleanups))
     elif outcome.told:
         message = (
             "The task was revoked, but has not been confirmed as stopped. "

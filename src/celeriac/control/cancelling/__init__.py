@@ -18,6 +18,7 @@ from celeriac.control.cancelling.results import (
     MatchingTaskIds,
     PurgeResult,
     describe_cancellation,
+    describe_failed_cleanup,
 )
 from celeriac.control.cancelling.staged import is_in_transaction, stage_cancel, stage_cancel_matching
 from celeriac.control.cancelling.stopping import find_still_running
@@ -29,6 +30,7 @@ __all__ = [
     "cancel",
     "cancel_matching",
     "describe_cancellation",
+    "describe_failed_cleanup",
     "find_cancellable_tasks",
     "find_still_running",
     "get_purgeable_queue_report",

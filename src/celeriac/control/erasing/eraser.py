@@ -148,6 +148,7 @@ class _Erasure:
         for chunk in in_chunks(self._targets.erasable() & self._targets.waiting):
             outcome = cancelling.cancel(self._plan, self._app, chunk, follows=False)
             self._leave(outcome.compensating, "is running its cleanup")
+            self._leave(outcome.failed_cleanups, "has yet to finish its cleanup")
             self._leave(outcome.told, "was revoked, but its message has not been removed yet")
             self._targets.gaps += outcome.unseen
             self._targets.may_have_run |= len(outcome.withdrawn) < len(chunk)
