@@ -96,7 +96,9 @@ def store_started_tasks():
     expect(tasks.receiver.delay(), "receiver ended", {"by": "ann"}, is_held=True)
     expected["release"].append(["tell", "signed", "--key", "contract", "--value", '{"by": "ann"}'])
     expect(tasks.sleeper.delay(), "sleeper ended", "('sleeper began', 3)", is_held=True)
-    last_lines = {"plain part 0", "plain child 0", "receiver read 2", "sleeper printed back"}
+    expect(tasks.chooser.delay(), "chooser ended", ["declined", 7], is_held=True)
+    expected["release"].append(["tell", "declined", "--key", "offer", "--value", "7"])
+    last_lines = {"plain part 0", "plain child 0", "receiver read 2", "sleeper printed back", "chooser began"}
     wait_until(lambda: last_lines.issubset(Path("ran.txt").read_text().splitlines()))
 
 
@@ -147,7 +149,14 @@ def store_queued_tasks():
 
 def store_limited_tasks():
     for number in range(3):
-        for task in (tasks.serial, tasks.fair, tasks.limited, tasks.metered):
+        for task in (
+            tasks.serial,
+            tasks.fair,
+            tasks.limited,
+            tasks.metered,
+            tasks.capped,
+            tasks.twice_limited,
+        ):
             send(task, "ann", number + 1)
             send(task, "ben", number + 1)
         send(tasks.ordered, "reopened", number)
@@ -160,6 +169,8 @@ def store_merged_tasks():
         # Merged calls have one id, so only the last one's line is expected.
         for number in range(3):
             send(task, "ann", number)
+    tasks.superseded.delay("ann", 0)
+    send(tasks.superseded, "ann", 1)
     for batch in (["full 0", "full 1", "full 2"], ["partial 0", "partial 1"]):
         for line in batch:
             expect(tasks.batched.delay(line), line, batch)

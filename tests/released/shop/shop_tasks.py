@@ -28,6 +28,7 @@ plain, paused, serial, ordered = map(define, ("plain", "paused", "serial", "orde
 limited, fair, metered, debounced = map(define, ("limited", "fair", "metered", "debounced"))
 once, joined, replaced, again = map(define, ("once", "joined", "replaced", "again"))
 guarded, paced, sealed = map(define, ("guarded", "paced", "sealed"))
+capped, superseded, twice_limited = map(define, ("capped", "superseded", "twice_limited"))
 
 
 @shared_task(acks_late=False)
@@ -87,6 +88,14 @@ def receiver():
     answer = celeriac.receive("signed", key="contract")
     record("receiver ended")
     return answer
+
+
+@shared_task
+def chooser():
+    celeriac.poll("stock", record, "chooser began", every="1h")
+    event, value = celeriac.receive_first(["accepted", "declined"], key="offer")
+    record("chooser ended")
+    return [event, value]
 
 
 @shared_task
