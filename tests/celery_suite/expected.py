@@ -84,6 +84,25 @@ DIFFERENCES: tuple[Difference, ...] = (
         "An empty group stays in its chain, and its result is an empty list",
         is_steady=False,
     ),
+    Difference(
+        (
+            "test_canvas.py::test_chain::test_group_results_in_chain",
+            "test_canvas.py::test_stamping_mechanism::test_all_tasks_of_canvas_are_stamped",
+        ),
+        OURS,
+        "The result of a group of one is a list, like that of any other group",
+        is_steady=False,
+    ),
+    Difference(
+        (
+            "test_canvas.py::test_chord::test_link_error_option_runs_on_header_failure[[]*",
+            "test_canvas.py::test_chord::test_errbacks_of_group_body_tasks_run_on_header_failure[[]*",
+            "test_canvas.py::test_chord::test_errbacks_of_chord_in_group_body_run_on_header_failure[[]*",
+        ),
+        ON_REDIS,
+        "An immutable errback is called once for a failure, and not for each member of the chord's body",
+        is_steady=False,
+    ),
     # What looks inside.
     Difference(
         ("test_redis_backend.py::test_chord_expires",),
