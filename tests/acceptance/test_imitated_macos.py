@@ -21,6 +21,8 @@ for module, names in (
 ):
     for name in names.split():
         vars(module).pop(name, None)
+# Python chooses this when it starts, by the calls that exist.
+os.process_cpu_count = os.cpu_count
 
 class FixedSizeMap(mmap.mmap):
     def resize(self, size):

@@ -10,7 +10,7 @@ import select
 del select.poll, select.POLLIN, select.POLLOUT
 vars(select).pop("epoll", None)
 
-import os, signal, socket, sys
+import os, shutil, signal, socket, sys
 
 # These choose their imports by the name of the platform, as pytest does with getuid.
 import billiard.pool, psutil
@@ -26,6 +26,9 @@ for module, names in (
 ):
     for name in names.split():
         vars(module).pop(name, None)
+# Python chooses these when it imports their modules, by the calls that exist.
+os.process_cpu_count = os.cpu_count
+shutil._rmtree_impl = shutil._rmtree_unsafe
 """
 
 PLAN = """\
