@@ -291,11 +291,10 @@ def test_worker_that_starts_during_a_refusal_recovers(reason, code, executor, ma
     shop, app = make_shop(database.url, executor)
     with database.refusing(reason):
         worker = shop.start_celeriac("worker", "web")
-        worker.wait_for_log(code)
+        # Connecting backs off. Restarting the consumer would not, and would flood the server's log.
+        worker.wait_for_log(f"Cannot connect to {redacted_url(database.url)}: {code}")
     assert app.send_task("shop.add", (1, 2)).get(timeout=90) == 3
     assert worker.is_running()
-    # Connecting backs off. Restarting the consumer would not, and would flood the server's log.
-    assert f"Cannot connect to {redacted_url(database.url)}: {code}" in worker.log
 
 
 @pytest.mark.parametrize(
