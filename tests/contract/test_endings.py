@@ -27,6 +27,7 @@ from celeriac.errors import CoordinationUnavailable
 from celeriac.message import TaskMessage
 from celeriac.pending import TaskFilter
 from celeriac.records import LetterFilter
+from celeriac.steps.journals.administration import request_cleanups
 from celeriac.steps.journals.documents import JournalStore
 from celeriac.steps.runs import stopping
 from celeriac.tasks import deferring
@@ -412,6 +413,23 @@ def test_cancelling_again_does_not_repeat_a_failed_cleanup(shop, state, kind):
     assert (again.failed_cleanups, again.count) == ((task_id,), 0)
     assert (shop.ran, waiting_letters(shop)) == before
     assert "trying" in shop.ran
+
+
+def test_a_cleanup_that_fails_during_its_request_is_tried_once(shop, monkeypatch):
+    def clean_up():
+        shop.note("trying")
+        raise ConnectionError
+
+    def request_and_work(*args):
+        compensating = request_cleanups(*args)
+        contextvars.Context().run(shop.drain)
+        return compensating
+
+    _, task_id = start_job(shop, "suspended", "on_cancel", clean_up=clean_up)
+    monkeypatch.setattr(cancelling.stopping, "request_cleanups", request_and_work)
+    assert cancel(shop, task_id).compensating == (task_id,)
+    settle(shop)
+    assert (shop.ran, len(waiting_letters(shop))) == (["began", "trying"], 1)
 
 
 def start_family(shop, between, clean_up_child, is_parent_dead=True):
