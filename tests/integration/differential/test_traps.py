@@ -45,9 +45,21 @@ def fit(**_):
     rows = numpy.arange(400.0).reshape(200, 2)
     model.fit(rows, rows[:, 0])
 
-@app.task(name="predict", time_limit=3)
+@app.task(name="predict", time_limit=30)
 def predict():
     return len(model.predict([[1.0, 2.0]] * 50))
+"""
+NATIVE_THREAD = """
+from celery import Celery, signals
+import ctypes, os
+
+app = Celery("shop", broker=os.environ["BROKER"], backend=os.environ["BROKER"])
+app.conf.task_default_queue = "default"
+
+@signals.worker_init.connect
+def start_thread(**_):
+    libc = ctypes.CDLL(None)
+    libc.pthread_create(ctypes.byref(ctypes.c_ulong()), None, libc.sleep, ctypes.c_void_p(3600))
 """
 CUDA_DRIVER = """
 static int status = 3;
@@ -201,13 +213,19 @@ def test_other_connections_are_named(system, tmp_path, postgres_url):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("system", ["stock", "processes", "prefork", "threads"])
-def test_model_with_openmp_threads_is_recognized(system, tmp_path):
+@pytest.mark.parametrize("system", ["processes", "prefork", "threads"])
+def test_native_thread_is_named_before_a_fork(system, tmp_path):
+    with open_shop(tmp_path, system, NATIVE_THREAD) as shop:
+        is_named = bool(re.search("PLAN-344 .*1 native thread", shop.start().worker.log))
+        assert is_named == (system != "threads")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("system", ["processes", "prefork"])
+def test_model_that_stops_its_threads_for_a_fork_gets_no_warning(system, tmp_path):
     with open_shop(tmp_path, system, MODEL, OMP_NUM_THREADS="2") as shop:
-        is_explained = bool(re.search("PLAN-344 .*OpenMP", shop.start().worker.log))
-        assert is_explained == (system in ("processes", "prefork"))
-        if shop.is_stock:
-            assert "TimeLimitExceeded" in repr(shop.run("predict")["result"])
+        assert "PLAN-344" not in shop.start().worker.log
+        assert shop.run("predict")["result"] == 50
 
 
 @pytest.mark.parametrize("is_initialized", [False, True])
