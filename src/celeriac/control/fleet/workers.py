@@ -130,8 +130,8 @@ def _worker_details(stats: dict[str, Any], extra: dict[str, Any]) -> WorkerDetai
     executor = executor_of_modules(str(pool_class).partition(":")[0])
     slots = pool.get("max-concurrency")
     processes = len(pool.get("processes", ()))
-    # After a resize, prefork still reports its initial size as "max-concurrency".
-    if executor.name == "prefork" and processes:
+    # After a resize, prefork and its subclasses still report their initial size as "max-concurrency".
+    if executor.name != "processes" and processes:
         slots = processes
     return WorkerDetails(
         executor=pool_class,
