@@ -3,7 +3,7 @@
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -17,13 +17,20 @@ class PrivateLocal(threading.local):
     """Thread-local state that is never lent, because only its own thread can use it."""
 
 
+def _reference_to(local: threading.local) -> Callable[[], threading.local | None]:
+    try:
+        return weakref.ref(local)
+    except TypeError:  # The class with which gevent replaces it has no weak references.
+        return lambda: local
+
+
 class _KnownLocals:
     """The process's `threading.local` objects. Modules create them, so they are looked for again after an import."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._modules = 0
-        self._found: list[weakref.ref[Any]] = []
+        self._found: list[Callable[[], Any]] = []
 
     def find(self) -> list[Any]:
         with self._lock:
@@ -31,7 +38,7 @@ class _KnownLocals:
                 self._modules = len(sys.modules)
                 with unfrozen():
                     found = unfrozen_instances(threading.local)
-                self._found = [weakref.ref(each) for each in found if not isinstance(each, PrivateLocal)]
+                self._found = [_reference_to(each) for each in found if not isinstance(each, PrivateLocal)]
         return [each for reference in self._found if (each := reference()) is not None]
 
 
