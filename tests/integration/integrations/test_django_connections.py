@@ -82,7 +82,9 @@ def test_tasks_run_after_the_database_dropped_every_connection(
     with psycopg.connect(address, autocommit=True) as connection:
 
         def has_no_other_connections() -> bool:
-            return connection.execute(f"SELECT count(*) {OTHERS}").fetchone() == (0,)
+            # The worker keeps a connection of its own, to look for the outbox.
+            query = f"SELECT count(*) {OTHERS} AND application_name <> 'celeriac'"
+            return connection.execute(query).fetchone() == (0,)
 
         connection.execute(f"SELECT pg_terminate_backend(pid) {OTHERS}")
         eventually(has_no_other_connections)
