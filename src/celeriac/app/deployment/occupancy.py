@@ -170,13 +170,15 @@ class _FileOccupancy(Occupancy):
     def enter(self) -> None:
         if (noted := self._read_id()) is None:
             return
-        own = noted or self._id_from_address()
         with taking_turns("occupancy"):
+            # A worker that reaches a new broker under another address may have just given it an id.
+            noted = noted or self._read_id()
+            own = noted or self._id_from_address()
             self._require_only(own)
             self._presences = [Presence(self._lock_name(own)), Presence(self._lock_name())]
-        self.notes = {self._note: own}
-        if not noted:
-            self._broker.write(self.notes)
+            self.notes = {self._note: own}
+            if not noted:
+                self._broker.write(self.notes)
 
     @override
     def close(self) -> None:
