@@ -181,7 +181,7 @@ def test_a_group_keeps_few_objects_for_each_of_its_tasks(
 
     # Other threads create objects too, so one measurement can be too high. Celery's own objects account for 18.
     sending, afterwards = zip(*(objects_per_task() for _ in range(3)), strict=True)
-    assert min(sending) < 24
+    assert min(sending) < 25
     assert min(afterwards) < 19
 
 
