@@ -5,3 +5,6 @@ both people and programs. If a store is unreachable, the error of the package th
 
 The modules directly in this package have public names. Each subpackage is one subject, and is private.
 """
+
+# Loaded with their parent, so that threads can import them at once. See CONTRIBUTING.md.
+from celeriac.control import actions, explaining, fleet, listing  # noqa: F401

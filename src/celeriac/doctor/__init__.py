@@ -7,6 +7,8 @@ The rules in `rules/` share the readings of one `SystemSnapshot`. Each reading i
 and they share one deadline. If a reading fails, only the rules that need it are skipped.
 """
 
+# Loaded with their parent, so that threads can import them at once. See CONTRIBUTING.md.
+from celeriac.doctor import explaining, readings  # noqa: F401
 from celeriac.doctor.examination import DoctorReport, run_rules, select_rules
 from celeriac.doctor.finding import Finding, Remedy, Subject
 from celeriac.doctor.incidents import Evidence, Incident

@@ -6,6 +6,8 @@ the sender's side, and `execution` is the worker's.
 
 from celery import Celery
 
+# Loaded with their parent, so that threads can import them at once. See CONTRIBUTING.md.
+from celeriac.flow import blocked, interventions, merging, ordered, permits, throttling, waits  # noqa: F401
 from celeriac.lazy_names import loaded_names
 from celeriac.runtime import find_runtime
 lazy from celeriac.flow.control import FlowControl, get_flow_control
