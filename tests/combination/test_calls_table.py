@@ -63,14 +63,14 @@ def is_wanted(cell: Cell) -> bool:
 
 
 def select_cells(broker: str, executor: str, release: str | None = None) -> list[Cell]:
-    cells = []
-    for column in COLUMNS:
-        if column.executor != executor or broker in column.not_on:
-            continue
-        if release is not None and column.name in table.NEW_COLUMNS[release]:
-            continue
-        for way in WAYS:
-            cells.append(Cell(way, column, table.expected_outcome(way.name, column.name, release, broker)))
+    newer = table.NEWER[release] if release else ()
+    cells = [
+        Cell(way, column, table.expected_outcome(way.name, column.name, release, broker))
+        for column in COLUMNS
+        if column.executor == executor and broker not in column.not_on
+        for way in WAYS
+        if way.name not in newer and column.name not in newer
+    ]
     cells = list(filter(is_wanted, cells))
     if not cells:
         pytest.skip(f"CELERIAC_TEST_CELLS matches no cell on {executor}")

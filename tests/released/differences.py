@@ -98,6 +98,7 @@ EDITS: dict[str, dict[str, str]] = {
         "the_servers_url_is_refused(tmp_path):": "the_servers_url_is_refused(tmp_path, open_app):",
         r"load the plan's \.env": "APP-862",
     },
+    "unit/system/test_process_local.py": {"_process.gate.": "_process.barrier."},
 }
 
 

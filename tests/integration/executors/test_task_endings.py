@@ -78,7 +78,9 @@ async def awaits(key):
     try:
         await asyncio.sleep(600)
     finally:
-        await asyncio.sleep(0.8)
+        await asyncio.sleep(0)
+        # This blocks, because the executor cancels a task again if it is still waiting after a second.
+        time.sleep(0.8)
         note(key, "clean")
 
 @shared_task(name="repeats", base=Job, acks_on_timeout=False, acks_on_failure_or_timeout=False)
@@ -179,8 +181,8 @@ def test_on_failure_runs_after_the_last_of_several_timeouts(project):
     with running_shop(project, "processes") as (shop, _, app):
         app.send_task("repeats", ("repeated",), time_limit=1)
         eventually(lambda: dead_letters(shop), within=120)
-        # Celery 5.7 itself calls it after each of them.
-        assert len(notes(shop, "repeated")) == (3)
+        # Celery itself calls it after each of them.
+        assert len(notes(shop, "repeated")) == 3
 
 
 @pytest.mark.full(except_for=["processes"])
