@@ -28,7 +28,7 @@ PRELOADED_BY_WORKERS = {
     "celeriac.publish.draining",
     "celeriac.records",
     "celeriac.schedule",
-    "celeriac.steps.runs",
+    "celeriac.steps.runs.current",
     "celeriac.streams",
     "celeriac.tasks.running",
 }
