@@ -200,10 +200,15 @@ def test_without_deduplication_an_ordered_row_is_deleted_before_the_next_is_sent
     send = make_stored_message_sender(ledger)
     send.takes_once = False
     remaining = []
+
+    def count_rows(sender, *_):
+        if sender is send:  # An earlier test may have left a thread that is still forwarding its tasks.
+            remaining.append(observer.stats().tasks)
+
     with (
         closing(Outbox(plan)) as outbox,
         closing(Outbox(plan)) as observer,
-        patch.object(type(send), "__call__", lambda *_: remaining.append(observer.stats().tasks)),
+        patch.object(type(send), "__call__", count_rows),
     ):
         drain_outbox(outbox, send)
     assert remaining == [4, 3, 2, 1]
