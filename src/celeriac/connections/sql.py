@@ -11,6 +11,7 @@ lazy from sqlite3 import Cursor
 
 from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engine, event, make_url
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, PoolProxiedConnection
 
 from celeriac.connections import SQL_SCHEMES, sqlite
@@ -96,7 +97,15 @@ class ForkSafePool(QueuePool):
 
     def connect(self) -> PoolProxiedConnection:
         reset_if_forked()
-        return super().connect() if self.replacement is None else self.replacement.connect()
+        if self.replacement is not None:
+            return self.replacement.connect()
+        try:
+            return super().connect()
+        except PoolTimeoutError as error:
+            # The stores treat this error as an outage. Any other would fail the task that is using them.
+            raise OperationalError(
+                None, None, TimeoutError("all connections of this process are busy")
+            ) from error
 
 
 # SQLAlchemy names a pool's logger after its class, so this one does not inherit the level of "sqlalchemy".

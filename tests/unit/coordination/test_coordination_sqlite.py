@@ -2,6 +2,7 @@
 
 import sqlite3
 from collections.abc import Iterator
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
@@ -189,3 +190,13 @@ def test_unused_reservations_and_rate_states_are_deleted(
     store.delete_expired()
     with sqlite3.connect(file) as database:
         assert database.execute(counted).fetchone() == (0, 0)
+
+
+def test_waiting_in_vain_for_a_connection_is_an_outage(store: SqlCoordination) -> None:
+    store._engine.pool._timeout = 0.01
+    with ExitStack() as other_threads:
+        for _ in range(15):
+            other_threads.enter_context(store._engine.connect())
+        with pytest.raises(CoordinationUnavailable, match="all connections of this process are busy"):
+            store.acquire("leader", "one", MINUTE)
+    assert store.acquire("leader", "one", MINUTE) is not None
