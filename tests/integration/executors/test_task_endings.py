@@ -78,9 +78,7 @@ async def awaits(key):
     try:
         await asyncio.sleep(600)
     finally:
-        await asyncio.sleep(0)
-        # This blocks, because the executor cancels a task again if it is still waiting after a second.
-        time.sleep(0.8)
+        await asyncio.sleep(1.1)
         note(key, "clean")
 
 @shared_task(name="repeats", base=Job, acks_on_timeout=False, acks_on_failure_or_timeout=False)

@@ -178,7 +178,7 @@ class TaskPool(BasePool):
         if is_soft:
             job.raise_in_coroutine(SoftTimeLimitExceeded())
         else:
-            job.cancel_until_finished()
+            job.cancel_with_time_for_cleanup()
 
     def _cancel_all_jobs(self) -> None:
         with self._lock:
