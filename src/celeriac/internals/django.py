@@ -1,7 +1,7 @@
 """Django's open transactions. Only a private attribute tells those of the application from that of a `TestCase`."""
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -165,9 +165,11 @@ def _put_first(connection: Any, function: Callable[[], object]) -> None:
 
 @dataclass
 class _Uncommitted:
-    """A callback that only holds task ids. Django discards it when its transaction or its savepoint ends."""
+    """A callback that only holds data. Django discards it when its transaction or its savepoint ends."""
 
     task_ids: Collection[str]
+    #: The state that each changed schedule will have, by name.
+    schedules: Mapping[str, Any]
     #: The sender's outermost atomic block. Inside a `TestCase`, the callback outlasts it.
     block: object
 
@@ -175,23 +177,33 @@ class _Uncommitted:
         """Do nothing."""
 
 
-def mark_as_uncommitted(task_ids: Collection[str]) -> None:
-    """Record that these calls will not be sent before this thread's open transactions have ended."""
+def mark_as_uncommitted(task_ids: Collection[str] = (), schedules: Mapping[str, Any] = frozendict()) -> None:
+    """Record that these calls and schedules are waiting for the end of this thread's open transactions."""
     for alias in aliases_in_transaction():
         connection = connections[alias]
-        outermost = next(block for block in connection.atomic_blocks if not _is_of_test(block))
-        connection.on_commit(_Uncommitted(task_ids, outermost))
+        outermost = next((block for block in connection.atomic_blocks if not _is_of_test(block)), None)
+        # Django accepts hooks only in an atomic block.
+        if outermost is not None:
+            connection.on_commit(_Uncommitted(task_ids, schedules, outermost))
 
 
 def uncommitted_task_ids() -> set[str]:
     """Return the ids of the calls that are waiting for this thread's open transactions."""
-    return {
-        task_id
+    return {task_id for marked in _find_uncommitted() for task_id in marked.task_ids}
+
+
+def uncommitted_schedules() -> dict[str, Any]:
+    """Return the latest state of each schedule that this thread's open transactions have changed."""
+    return {name: state for marked in _find_uncommitted() for name, state in marked.schedules.items()}
+
+
+def _find_uncommitted() -> list[_Uncommitted]:
+    return [
+        callback
         for connection in _open_connections()
         for _, callback, _ in connection.run_on_commit
         if isinstance(callback, _Uncommitted) and callback.block in connection.atomic_blocks
-        for task_id in callback.task_ids
-    }
+    ]
 
 
 def _open_connections() -> list[Any]:

@@ -1,4 +1,4 @@
-"""Changes to stored schedules. They apply at once or, inside `celeriac.outbox()`, after the transaction has committed.
+"""Changes to stored schedules. They apply at once or, inside a transaction, after it has committed.
 
 Relays can apply staged changes twice or out of order. Where the plan has an outbox, each schedule's changes are
 therefore numbered, and a change is ignored if a later one has been applied within the plan's `keep_keys`.
@@ -82,7 +82,7 @@ class ScheduleEditor:
             )
             if block.store_messages(self._app, [message]):
                 if staged is not None or outcome == "deleted":
-                    block.schedules[change.name] = staged
+                    block.note_schedule(change.name, staged)
                 return outcome, True
         return self.apply(change), False
 
@@ -182,7 +182,7 @@ def apply_staged_change(app: Celery, payload: bytes) -> None:
 
 
 def is_staged(name: str) -> bool:
-    """Return whether the current `celeriac.outbox()` block has set a schedule."""
+    """Return whether the current transaction has set a schedule."""
     block = CURRENT_OUTBOX_BLOCK.get()
     return block is not None and block.is_open and block.schedules.get(name) is not None
 

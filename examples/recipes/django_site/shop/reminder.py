@@ -31,11 +31,9 @@ def set_reminder(instance, **kwargs):
     day_before = instance.starts.astimezone(zone).date() - timedelta(days=1)
     due = max(datetime.combine(day_before, time(18), zone), timezone.now() + timedelta(minutes=1))
     schedule = celeriac.Schedule(task=remind.name, at=due, args=[instance.pk, instance.starts.isoformat()])
-    with celeriac.outbox():
-        celeriac.Operator(remind.app).set_schedule(f"reminder-{instance.pk}", schedule)
+    celeriac.Operator(remind.app).set_schedule(f"reminder-{instance.pk}", schedule)
 
 
 @receiver(post_delete, sender=Appointment)
 def delete_reminder(instance, **kwargs):
-    with celeriac.outbox():
-        celeriac.Operator(remind.app).delete_schedule(f"reminder-{instance.pk}")
+    celeriac.Operator(remind.app).delete_schedule(f"reminder-{instance.pk}")

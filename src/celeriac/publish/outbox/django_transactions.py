@@ -4,7 +4,7 @@ They are written to the outbox if that is in the only open transaction. Otherwis
 commit, because a row could be committed although another transaction rolls back.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from celeriac.internals.django import (
     call_after_commits,
     is_committed_manually,
     mark_as_uncommitted,
+    uncommitted_schedules,
 )
 from celeriac.message import TaskMessage
 from celeriac.publish.fallback import SCHEDULE_CHANGE
@@ -31,8 +32,12 @@ class _OpenTransactions:
 
     is_open = True
 
-    def __init__(self) -> None:
-        self.schedules: dict[str, Any] = {}
+    @property
+    def schedules(self) -> Mapping[str, Any]:
+        return uncommitted_schedules()
+
+    def note_schedule(self, name: str, state: object) -> None:
+        mark_as_uncommitted(schedules={name: state})
 
     def store_messages(self, app: Celery, messages: Sequence[TaskMessage]) -> bool:
         """Hold messages until the transactions commit, or return False if they must be published immediately."""
