@@ -14,6 +14,7 @@ from celeriac import Operator, Policy
 from celeriac.app.deployment import releases
 from celeriac.app.deployment.manifest import describe_app
 from celeriac.flow.context import FlowContext
+from celeriac.message import wire
 from celeriac.plan import Security
 from celeriac.security.encryption import new_key
 from celeriac.steps import read_progress
@@ -63,6 +64,9 @@ def test_the_store_has_no_name_and_the_task_resumes(tmp_path):
         shop.drain()
         assert not any(b"zoe" in document for document in shop.documents())
         assert shop.letters.replay([shop.letter()], from_step=f"mail zoe@example.com {STEPS - 1}").done
+        queued = b"".join(file.read_bytes() for file in tmp_path.rglob("broker.db*") if file.is_file())
+        assert wire.REWIND.encode() in queued
+        assert b"zoe" not in queued
         shop.drain()
         assert shop.ran == [*range(STEPS), "ship", STEPS - 1]
 

@@ -279,7 +279,9 @@ def _entries_before(name: str, finished: list[Entry], unfinished: tuple[Entry, .
     """Return the entries that had finished when a step started. Those inside it and around it must run again too."""
     if name == START:
         return []
-    for position, entry in enumerate([*finished, *unfinished]):
+    entries = [*finished, *unfinished]
+    name = next((entry.step for entry in entries if entry.placeholder == name), name)
+    for position, entry in enumerate(entries):
         if entry.step == name:
             return [earlier for earlier in finished[:position] if earlier.order < entry.order]
     return finished
