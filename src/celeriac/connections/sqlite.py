@@ -3,6 +3,7 @@
 import random
 import sqlite3
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -12,6 +13,7 @@ from urllib.parse import quote
 
 from celeriac.connections import space
 from celeriac.system.deadlines import time_left_s
+from celeriac.system.forks import ProcessLocal
 from celeriac.system.private_files import make_private_file, make_private_folder
 
 #: How long a statement waits for another process's lock.
@@ -120,6 +122,33 @@ def retry_while_locked[**P, T](
                 raise
         time.sleep(sleep_s * (0.5 + random.random()))  # noqa: S311 - spreads those who wait, guards nothing
         sleep_s = min(sleep_s * 1.5, _LONGEST_SLEEP_S)
+
+
+class WriterQueue:
+    """Makes the threads of one process write to a file in turn.
+
+    SQLite has no queue for its lock. Threads that poll for it starve each other, and take the GIL from its holder.
+    """
+
+    def __init__(self) -> None:
+        self._lock = ProcessLocal(threading.RLock)
+        self._completed_writes = 0
+
+    @contextmanager
+    def taking_turn(self) -> Iterator[None]:
+        """Wait for the earlier threads. If they are stuck, go on, so that the caller gets SQLite's own error."""
+        lock = self._lock.get()
+        has_turn = False
+        try:
+            seen = None
+            while not has_turn and seen != self._completed_writes:
+                seen = self._completed_writes
+                has_turn = lock.acquire(timeout=time_left_s(LOCK_WAIT_S))
+            yield
+            self._completed_writes += 1
+        finally:
+            if has_turn:
+                lock.release()
 
 
 def open_sqlite(

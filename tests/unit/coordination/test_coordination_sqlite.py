@@ -2,12 +2,14 @@
 
 import sqlite3
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from celeriac.connections import sqlite
 from celeriac.coordination import ABSENT, RateSpec, open_coordination
 from celeriac.coordination.sql.store import SqlCoordination
 from celeriac.errors import CoordinationError, CoordinationUnavailable, RecordsError
@@ -200,3 +202,24 @@ def test_waiting_in_vain_for_a_connection_is_an_outage(store: SqlCoordination) -
         with pytest.raises(CoordinationUnavailable, match="all connections of this process are busy"):
             store.acquire("leader", "one", MINUTE)
     assert store.acquire("leader", "one", MINUTE) is not None
+
+
+def test_threads_do_not_poll_for_a_lock_that_their_own_process_holds(
+    store: SqlCoordination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.acquire("first", "one", MINUTE)
+    refusals = []
+    monkeypatch.setattr(sqlite, "LOCK_WAIT_S", 3600.0)
+    monkeypatch.setattr(sqlite, "is_database_locked_error", lambda error: not refusals.append(error))
+    with ThreadPoolExecutor(20) as threads:
+        terms = list(threads.map(lambda number: store.acquire(str(number), "one", MINUTE), range(100)))
+    assert all(terms)
+    assert refusals == []
+
+
+def test_a_thread_does_not_wait_forever_behind_one_that_is_stuck(
+    store: SqlCoordination, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sqlite, "LOCK_WAIT_S", 0.05)
+    with ThreadPoolExecutor(1) as other, store._write_transaction(), pytest.raises(CoordinationUnavailable):
+        other.submit(store.acquire, "leader", "one", MINUTE).result()
