@@ -1,8 +1,10 @@
 """Decides which tests a run includes, from their markers, directories and variants. CONTRIBUTING.md has the table."""
 
+import math
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable
+from hashlib import sha256
 from itertools import combinations_with_replacement
 
 import pytest
@@ -56,6 +58,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     check_full_markers(items)
+    for item in find_unsampled(items):
+        item.add_marker(pytest.mark.full, append=False)
     in_stage = [item for item in items if is_in_stage(config, item)]
     if config.getoption("--omitted"):
         selected = set(sample_omitted(in_stage, config.getoption("--variants")))
@@ -123,6 +127,21 @@ def is_in_ci(item: pytest.Item) -> bool:
     if "on" in full.kwargs:
         return not runs_on(item, full.kwargs["on"])
     return variant_of(item) in full.kwargs.get("except_for", ())
+
+
+def find_unsampled(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Return the long cases that the marker `sampled` leaves out of CI. Each test keeps at least one."""
+    cases_by_function = defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("sampled") and stage_of(item) == "long" and is_in_ci(item):
+            cases_by_function[function_of(item)].append(item)
+    unsampled = []
+    for cases in cases_by_function.values():
+        one_in = cases[0].get_closest_marker("sampled").kwargs["one_in"]
+        # Every run has the same sample, and each test another one.
+        cases.sort(key=lambda case: sha256(case.nodeid.encode()).digest())
+        unsampled += cases[math.ceil(len(cases) / one_in) :]
+    return unsampled
 
 
 def check_full_markers(items: list[pytest.Item]) -> None:

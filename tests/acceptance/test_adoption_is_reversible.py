@@ -113,6 +113,7 @@ def run_workload(
     return [line.split() for line in log.read_text().splitlines()], results
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "setup",

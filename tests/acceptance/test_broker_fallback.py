@@ -26,6 +26,7 @@ def fallen_back(project):
     return project(plan=PLAN.format(port=free_port(), database=0))
 
 
+@pytest.mark.full
 def test_up_reports_its_fallback_and_commands_follow_it(fallen_back):
     shop = fallen_back
     up = shop.start_celeriac("up")

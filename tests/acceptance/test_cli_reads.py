@@ -61,6 +61,7 @@ def send(shop, *words: str) -> str:
     return sent.stdout.strip()
 
 
+@pytest.mark.full
 def test_read_commands_work_before_anything_has_run(shop):
     for command in ("status", "queues", "plan", "check"):
         assert shop.celeriac(command).returncode == 0
@@ -92,6 +93,7 @@ def test_queues_reports_late_queues_and_missing_workers(shop, eventually):
     assert "default has 2 pending tasks and no worker" in shop.celeriac("queues").stdout
 
 
+@pytest.mark.full
 def test_why_follows_a_task_through_its_life(shop, eventually):
     delayed = send(shop, "shop.add", "1", "--countdown", "3600")
     worker = shop.start_celeriac("worker", "web")
@@ -133,6 +135,7 @@ def test_status_works_when_the_records_are_unusable(shop):
     assert status.stderr.strip().startswith("RECORD-")
 
 
+@pytest.mark.full
 def test_send_waits_for_the_result_or_explains_why_it_cannot(shop):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")
@@ -205,6 +208,7 @@ def test_misspelled_module_is_reported_with_its_plan_key(project):
     assert 'fix: write "shop_tasks"' in told
 
 
+@pytest.mark.full
 def test_unavailable_broker_does_not_hide_the_other_stores(shop):
     shop.environ["CELERY_BROKER_URL"] = "amqp://nobody:secret@127.0.0.1:1//"
     status = json.loads(shop.celeriac("status", "--json").stdout)

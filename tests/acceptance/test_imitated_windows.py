@@ -135,6 +135,7 @@ def test_workers_and_the_embedded_broker_suggest_wsl(project, command):
     assert "Traceback" not in refused.stdout + refused.stderr
 
 
+@pytest.mark.full
 def test_the_adopt_command_suggests_wsl(project):
     shop = imitate_windows(project(plan=PLAN.format(broker=""), tasks=TASKS))
     (shop.folder / "celeriac.toml").unlink()

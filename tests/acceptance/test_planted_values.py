@@ -9,6 +9,8 @@ from celeriac.security import new_key
 from servers.http_receiver import running_http_receiver
 from support.store_dumps import has, rows_with
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 #: A value of plain tasks, one of encrypted tasks that is also in their errors, and one of another customer.
 PLAIN, SEALED, OTHER = "zoe-plain-mark", "zoe-sealed-mark", "max-plain-mark"
 

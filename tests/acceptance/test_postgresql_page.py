@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import psycopg
+import pytest
 
 from celeriac.plan import Plan, check, read_plan
 
@@ -31,6 +32,7 @@ def test_plans_and_urls_are_valid(tmp_path):
     assert [problem for url in urls for problem in check(Plan(broker=url))] == []
 
 
+@pytest.mark.full
 def test_task_is_sent_with_the_transaction(project, postgres_url):
     plan = re.sub(r"postgresql://[^\"]*", postgres_url, PLANS[0]).replace("shop.tasks", "shop_tasks")
     shop = project(plan=f'{plan}[queues.a]\n[pools.web]\nqueues = ["a"]\nexecutor = "solo"\n', tasks=TASKS)

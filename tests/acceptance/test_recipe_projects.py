@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLANS = sorted((Path(__file__).resolve().parents[2] / "examples" / "recipes").glob("*/celeriac.toml"))
 
 

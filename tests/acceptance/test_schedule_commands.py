@@ -4,6 +4,8 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from support.project import Project
 
 PLAN = """\
@@ -54,6 +56,7 @@ def read(project: Project, *arguments: str) -> Any:
     return json.loads(ended.stdout)
 
 
+@pytest.mark.full
 def test_schedules_are_listed_paused_resumed_and_run(
     project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:
@@ -99,6 +102,7 @@ def test_the_next_slots_are_shown_in_the_time_zone_of_the_schedule(project: Call
     assert [slot[11:] in ("07:00:00+00:00", "08:00:00+00:00") for slot in found["slots"]] == [True, True]
 
 
+@pytest.mark.full
 def test_manual_run_is_refused_while_the_previous_run_is_unfinished(
     project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:

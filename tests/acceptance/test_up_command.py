@@ -15,6 +15,7 @@ SEND = "import sys; from celeriac import create_app; app = create_app(); import 
 ADD = SEND + "print('sum', shop_tasks.add.delay(2, 3).get(timeout=60))"
 
 
+@pytest.mark.full
 def test_command_runs_with_workers_that_stop_when_it_exits(project):
     shop = project()
     ended = shop.celeriac("up", "--", sys.executable, "-c", ADD, within=60)
@@ -49,6 +50,7 @@ def test_a_stop_ends_the_command_first(project, eventually):
     assert not any(psutil.pid_exists(pid) for pid in family)
 
 
+@pytest.mark.full
 def test_command_is_not_run_if_a_worker_cannot_start(project):
     shop = project(tasks="import no_such_module\n")
     ended = shop.celeriac("up", "--", sys.executable, "-c", "open('ran', 'w')", within=60)

@@ -74,6 +74,7 @@ def all_gone(pids) -> bool:
     return True
 
 
+@pytest.mark.full
 def test_a_task_runs_and_a_clean_stop_exits_0(shop):
     up = shop.start_celeriac("up")
     up.wait_for_log("ready: 3 running")
@@ -86,6 +87,7 @@ def test_a_task_runs_and_a_clean_stop_exits_0(shop):
     assert not (shop.folder / ".celeriac" / "up.json").exists()
 
 
+@pytest.mark.full
 def test_the_first_ctrl_c_lets_a_running_task_finish(shop, eventually):
     up = shop.start_celeriac("up", "--only", "batch")
     up.wait_for_log("ready: 1 running")
@@ -113,6 +115,7 @@ def test_the_second_ctrl_c_kills_and_the_task_is_not_lost(shop, eventually):
     assert "which has died" in told["sentence"]
 
 
+@pytest.mark.full
 def test_task_that_exceeds_the_grace_period_is_requeued(impatient_shop, eventually):
     shop = impatient_shop
     up = shop.start_celeriac("up", "--only", "batch")

@@ -93,14 +93,14 @@ def compare(cells: list[Cell], observed: dict[str, list[str]]) -> None:
         )
 
 
-@pytest.mark.full(except_for=["sqlite-threads", "sqlite-processes"])
+@pytest.mark.full(except_for=["sqlite-threads"])
 @pytest.mark.parametrize("executor", SLOTS)
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq", "sqs"])
 def test_policies_apply_as_the_table_says(request, project, broker, executor):
     check(project, select_cells(broker, executor), find_stores(request, broker), SOURCE)
 
 
-@pytest.mark.full(except_for=["manual"])
+@pytest.mark.full
 @pytest.mark.parametrize("mode", NOT_IN_MODE)
 def test_policies_apply_in_the_test_modes_as_on_a_worker(request, project, mode):
     cells = [
@@ -155,6 +155,7 @@ def test_each_recorded_change_differs_from_the_current_table():
                 assert table.expected_outcome(way, column) != cells.outcome, (way, column)
 
 
+@pytest.mark.full
 def test_the_manual_has_the_current_exemptions():
     command = [sys.executable, "scripts/calls_reference.py", "--check"]
     checked = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)

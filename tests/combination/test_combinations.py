@@ -42,7 +42,7 @@ CHOICES = {
 }
 _HISTORY_LINES = 80
 
-pytestmark = pytest.mark.timeout(3600)
+pytestmark = [pytest.mark.timeout(3600), pytest.mark.sampled(one_in=4)]
 
 
 @pytest.fixture(scope="module")
@@ -224,6 +224,7 @@ def test_a_spool_whose_commit_fails_does_not_promise_that_nothing_was_sent(check
     assert "is in doubt: NotSent SEND-004" in "".join(report.history)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("store", ["redis", pytest.param("redis-broker", marks=pytest.mark.full)])
 def test_a_scenario_gives_the_same_history_again_and_with_pinned_faults(check, simulator, store):
     first = check("steps/crash after/20", store)

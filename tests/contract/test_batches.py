@@ -114,7 +114,7 @@ def test_withdrawn_call_cannot_be_batched(
     assert not bundle(permits, limit, ["a", "c"], batch(limit, "again"), LONG)
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 @pytest.mark.slow
 def test_batch_is_handed_off_until_it_is_confirmed(
     permits: PermitStore, limit: str, eventually: Eventually

@@ -25,7 +25,7 @@ from celeriac.runtime import System
 from support.messages import take_all
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster"])]
+pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster"]), pytest.mark.sampled(one_in=3)]
 
 POLICIES = {
     "import": Policy(key="value", concurrency=1),

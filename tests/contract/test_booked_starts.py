@@ -19,6 +19,8 @@ from celeriac.flow.senders.booking import MIN_BOOKED
 from celeriac.pending import TaskFilter
 from celeriac.publish.admission import Publication
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 HOUR = timedelta(hours=1)
 on_sqlite = pytest.mark.parametrize("coordination_url", ["sqlite"], indirect=True)
 

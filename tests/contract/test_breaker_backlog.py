@@ -17,6 +17,8 @@ from celeriac.coordination.permits import UNLIMITED
 from celeriac.flow.throttling.breaker_index import BreakerIndex, breaker_id
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 HOUR = timedelta(hours=1)
 SETTINGS = Breaker(name="api", failures=1, cool_down=HOUR, on=("OSError",))
 ID = breaker_id("api", None)

@@ -26,14 +26,17 @@ from servers.pgbouncer_server import running_pgbouncer
 from support.waiting import eventually
 
 LONG = timedelta(minutes=5)
-pytestmark = pytest.mark.parametrize(
-    ("coordination_url", "is_pooled"),
-    [
-        *(pytest.param(name, False, id=name) for name in ("sqlite", "redis", "cluster", "postgres")),
-        pytest.param("postgres", True, id="pgbouncer"),
-    ],
-    indirect=["coordination_url"],
-)
+pytestmark = [
+    pytest.mark.parametrize(
+        ("coordination_url", "is_pooled"),
+        [
+            *(pytest.param(name, False, id=name) for name in ("sqlite", "redis", "cluster", "postgres")),
+            pytest.param("postgres", True, id="pgbouncer"),
+        ],
+        indirect=["coordination_url"],
+    ),
+    pytest.mark.sampled(one_in=3),
+]
 
 
 @pytest.fixture

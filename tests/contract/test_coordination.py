@@ -25,6 +25,8 @@ from celeriac.coordination import (
 )
 from servers.postgres_server import PostgresServer
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 Eventually = Callable[..., object]
 Answer = TypeVar("Answer")
 

@@ -25,7 +25,11 @@ from celeriac.flow.throttling.charges import Charge
 from celeriac.plan import SharedLimit
 from celeriac.units import parse_rate
 
-pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster", "postgres"])]
+pytestmark = [
+    pytest.mark.typical,
+    pytest.mark.full(on=["cluster", "postgres"]),
+    pytest.mark.sampled(one_in=3),
+]
 
 on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
 TOKENS = Policy(rates={"tokens": "100/h"}, cost={"tokens": "value"})

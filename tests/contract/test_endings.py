@@ -35,6 +35,8 @@ from celeriac.tasks.policy import apply_policies_to_all_tasks
 from celeriac.testing.consumer import InterruptiblePool, SynchronousConsumer
 from faults.failing import failing
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 UNSTARTED = ("queued", "scheduled", "blocked")
 WAITING = (*UNSTARTED, "suspended", "retrying")
 STATES = (*WAITING, "running", "dead")

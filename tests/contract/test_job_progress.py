@@ -21,7 +21,7 @@ from celeriac.records import Description, EventDetail, Run, RunEvent
 from celeriac.security.encryption import new_key
 from celeriac.testing import bench
 
-pytestmark = pytest.mark.full(on=["cluster", "postgres"])
+pytestmark = [pytest.mark.full(on=["cluster", "postgres"]), pytest.mark.sampled(one_in=3)]
 on_one_store = pytest.mark.parametrize("coordination_url", ["redis"], indirect=True)
 
 

@@ -31,7 +31,7 @@ from servers.redis_server import running_redis
 from support.backlogs import add_backlog
 from support.waiting import eventually
 
-pytestmark = pytest.mark.full(on=["postgres"])
+pytestmark = [pytest.mark.full(on=["postgres"]), pytest.mark.sampled(one_in=3)]
 
 on_redis = pytest.mark.parametrize("app", ["redis"], indirect=True)
 

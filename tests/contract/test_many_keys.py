@@ -22,7 +22,7 @@ from celeriac.flow import get_flow_control
 from celeriac.runtime import System
 from support.backlogs import add_overdue_keys
 
-pytestmark = pytest.mark.full(on=["cluster"])
+pytestmark = [pytest.mark.full(on=["cluster"]), pytest.mark.sampled(one_in=3)]
 
 #: With the second, the name of a key's permit queue is a digest.
 TASK_NAMES = ["shop.post", "shop." + "p" * 100]
@@ -70,6 +70,7 @@ def count_requests(read: Callable[[], object]) -> int:
     return len(statements) + scripts.call_count
 
 
+@pytest.mark.full
 def test_ten_times_the_keys_take_no_more_requests(task: Any) -> None:
     plan = task.app.celeriac.plan
 

@@ -24,6 +24,8 @@ from celeriac.coordination.permits import (
 from celeriac.errors import CoordinationError
 from celeriac.system.deadlines import deadline
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 Eventually = Callable[..., object]
 
 LONG = timedelta(seconds=60)

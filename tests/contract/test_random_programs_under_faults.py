@@ -41,6 +41,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
     pytest.mark.slow,
     pytest.mark.parametrize("coordination_url", ["redis"], indirect=True),
+    pytest.mark.sampled(one_in=3),
 ]
 
 
@@ -264,7 +265,7 @@ def test_a_terminated_first_run_leaves_no_checkpoints(storm):
     assert (result.state, storm.leftovers()) == ("REVOKED", [])
 
 
-@pytest.mark.full(except_for=["1000-False-guard-redis"])
+@pytest.mark.full
 @pytest.mark.parametrize("root", ["guard", "sequence"])
 @pytest.mark.parametrize(("length", "loses_reply"), [(1, True), (1000, False)])
 def test_a_cancellation_that_fails_at_any_request_can_be_repeated(

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 from celeriac.records import DeadLetterStore, Letter, LetterFilter
 from celeriac.system.clock import Clock
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 LETTER = Letter(
     id="a", reason="failed", queue="default", died_at=100.0, body=b"\x00\xff", task="shop.price", digest="one"
 )

@@ -18,6 +18,8 @@ from celeriac.records import (
 )
 from celeriac.system.clock import Clock
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 EVERY = RunFilter()
 LETTER = Letter(
     id="letter",
@@ -193,6 +195,7 @@ def test_id_prefix_search_treats_no_character_as_a_wildcard(runs):
     assert runs.ids_with_prefix("_") == []
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_pruning_shrinks_the_sqlite_file(tmp_path):
     runs = RunStore(f"sqlite:///{tmp_path}/records.db")

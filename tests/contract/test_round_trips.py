@@ -32,6 +32,8 @@ from celeriac.publish.outbox.store import Outbox
 from servers.pgbouncer_server import running_pgbouncer
 from support.messages import move_all
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 LONG = timedelta(minutes=10)
 
 

@@ -27,7 +27,7 @@ from celeriac.transports.registry import driver_of
 from servers.sqs_server import REGION
 from support.waiting import eventually
 
-pytestmark = pytest.mark.usefixtures("keep_fetched_messages")
+pytestmark = [pytest.mark.usefixtures("keep_fetched_messages"), pytest.mark.sampled(one_in=3)]
 
 ACCEPTED = ["json", "text/plain", "application/data"]
 JOBS = Queue("jobs", Exchange("jobs"), routing_key="jobs")

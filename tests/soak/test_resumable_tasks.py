@@ -114,6 +114,7 @@ def url(request, tmp_path) -> Iterator[str]:
         yield f"sqlite:///{tmp_path}/broker.db"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("url", "kills", "workers", "slots"),
     [

@@ -30,6 +30,20 @@ def test_marker_decides_which_variants_ci_runs(marker, expected):
     assert [variant for variant in variants if selection.is_in_ci(Case(variant, marker))] == expected
 
 
+def test_ci_keeps_a_share_of_each_sampled_test_but_all_its_quick_cases():
+    sampled = pytest.mark.sampled(one_in=4)
+    many = [Case(f"redis-{number}", sampled, test="many") for number in range(8)]
+    single = Case("redis", sampled, test="single")
+    quick = [Case(number, sampled, test="quick") for number in range(8)]
+    for case in quick:
+        case.nodeid = case.nodeid.replace("contract", "unit")
+
+    unsampled = selection.find_unsampled([*many, single, *quick])
+
+    assert len(unsampled) == 6
+    assert set(unsampled) < set(many)
+
+
 def test_sample_and_ci_together_cover_every_pair_of_values():
     def pairs(variants):
         return {pair for variant in variants for pair in combinations(variant.split("-"), 2)}

@@ -20,6 +20,7 @@ execute_from_command_line(sys.argv)
 """
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_both_commands_ask_the_servers_in_a_fresh_checkout(project, tmp_path):
     with running_redis(tmp_path) as server, Redis.from_url(server.url) as client:

@@ -31,6 +31,8 @@ from celeriac.runtime import System
 from servers.redis_server import running_redis
 from support.deployments import run_chores, stop
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 LIMITED = {"mail": Policy(concurrency=1)}
 ROLES = ("worker", "beat", "recorder")
 SET_UPS = []

@@ -30,6 +30,8 @@ from celeriac.records import DeadLetterStore, LetterFilter
 from celeriac.runtime import System
 from support.deployments import PATIENCE, run_chores
 
+pytestmark = pytest.mark.sampled(one_in=4)
+
 slow = pytest.mark.slow
 BROKERS = [
     "sqlite",
@@ -100,6 +102,7 @@ def test_restored_file_keeps_its_identity(process, tmp_path):
     assert refused.value.is_on_other_host
 
 
+@pytest.mark.full
 def test_check_and_doctor_report_what_would_be_refused(process, project, broker, redis_server):
     made = project()
     plan = f'[celeriac]\nname = "shop"\nbroker = "{broker["broker"]}"\n'
@@ -292,6 +295,7 @@ def test_deployment_recovers_from_a_lost_records_file(process, tmp_path):
     process("recorder", state=state)
 
 
+@pytest.mark.full
 def test_worker_that_cannot_read_its_store_leaves_the_record(process, redis_server, monkeypatch):
     ours, other = redis_server.database(2), redis_server.database(3)
     process("worker", coordination=ours)
@@ -358,6 +362,7 @@ def test_move_announces_its_wait_and_takes_what_was_sent_before_the_senders_noti
     assert moved.queues == {"default": 2}
 
 
+@pytest.mark.full
 def test_new_coordination_store_is_accepted_after_its_move(process, redis_server):
     pause_queue(process("worker", tasks=LIMITED))
     keys = {"coordination": redis_server.database(2), "tasks": LIMITED}

@@ -10,7 +10,7 @@ from celery.result import GroupResult
 
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled(one_in=3)]
 
 WITHIN_S = 60.0
 

@@ -11,7 +11,7 @@ from celery.result import ResultSet, result_from_tuple
 from celeriac.fast_paths.source_digests import slow_path_names
 from support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled(one_in=3)]
 
 WITHIN_S = 60.0
 

@@ -16,7 +16,7 @@ from celeriac.steps.runs import agreement
 
 from .helpers import on_one_store
 
-pytestmark = on_one_store
+pytestmark = [on_one_store, pytest.mark.sampled(one_in=3)]
 
 
 @pytest.fixture

@@ -20,7 +20,11 @@ from celeriac.steps.runs.task_run import CURRENT_RUN
 
 from .helpers import RETRY, on_one_store
 
-pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster", "postgres"])]
+pytestmark = [
+    pytest.mark.typical,
+    pytest.mark.full(on=["cluster", "postgres"]),
+    pytest.mark.sampled(one_in=3),
+]
 
 
 class CarrierDown(Exception):

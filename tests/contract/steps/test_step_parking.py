@@ -33,7 +33,11 @@ from faults.failing import failing
 
 from .helpers import on_one_store
 
-pytestmark = [pytest.mark.typical, pytest.mark.full(on=["cluster", "postgres"])]
+pytestmark = [
+    pytest.mark.typical,
+    pytest.mark.full(on=["cluster", "postgres"]),
+    pytest.mark.sampled(one_in=3),
+]
 
 
 def parked(shop):

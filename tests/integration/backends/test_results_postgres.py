@@ -81,7 +81,7 @@ def app(place: str) -> Iterator[Celery]:
 
 
 @pytest.mark.parametrize(("executor", "concurrency"), [("prefork", 2), ("threads", 4)])
-@pytest.mark.full(except_for=["prefork-2"])
+@pytest.mark.full
 def test_values_groups_and_chords_round_trip(
     executor: str, concurrency: int, place: str, project: Callable[..., Any]
 ) -> None:

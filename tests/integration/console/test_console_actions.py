@@ -13,6 +13,8 @@ from servers.sqs_server import REGION
 from support.project import Project
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLAN = """\
 [celeriac]
 name = "shop"

@@ -3,6 +3,7 @@
 import re
 
 import httpx
+import pytest
 
 from servers.redis_server import free_port
 from support.waiting import eventually
@@ -18,6 +19,7 @@ address = "127.0.0.1:{port}"
 """
 
 
+@pytest.mark.full
 def test_link_stays_valid_when_up_restarts_the_console(project):
     plan = PLAN.format(port=free_port())
     shop = project(plan=plan)

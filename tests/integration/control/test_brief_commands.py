@@ -6,7 +6,7 @@ import pytest
 
 from support.project import PLAN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled(one_in=3)]
 
 APP = """
 import celeriac
@@ -60,6 +60,7 @@ def project_with(project, statements):
     return shop
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "statements",
     [

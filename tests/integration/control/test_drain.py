@@ -36,6 +36,7 @@ def shop(project: Callable[..., Project]) -> Project:
     return project(plan=PLAN, tasks=TASKS)
 
 
+@pytest.mark.full
 def test_drained_worker_finishes_its_task_and_exits(shop: Project, eventually: Callable[..., object]) -> None:
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready.", within=60)

@@ -134,6 +134,7 @@ def test_killed_move_loses_and_duplicates_no_task(
     assert worker.wait(within=60) == 0
 
 
+@pytest.mark.full
 def test_schedules_continue_from_their_position_on_the_new_broker(
     redis_server: Any, project: Callable[..., Project]
 ) -> None:

@@ -98,7 +98,7 @@ def revoke_and_replace_worker(shop: Project, app: Any, ways: tuple[str, ...]) ->
     ["redis-processes", "redis-prefork", "sqlite-threads", "postgres-processes", "rabbitmq-prefork"],
     indirect=True,
 )
-@pytest.mark.full(except_for=["redis-processes"])
+@pytest.mark.full
 def test_revoked_task_does_not_continue_on_a_new_worker(shop: Project, app: Any) -> None:
     revoked, kept = revoke_and_replace_worker(shop, app, WAYS)
     shop.start_celeriac("worker", "web")

@@ -143,6 +143,7 @@ def test_steps_are_shown_and_a_dead_task_is_replayed_from_any_of_them(project, m
     assert lines(shop, "ran") == expected
 
 
+@pytest.mark.full
 def test_a_waiting_task_gets_values_from_the_command_and_the_console_and_compensates(project, monkeypatch):
     relax_timeouts(monkeypatch)
     shop = project(plan=PLAN, tasks=TASKS)

@@ -181,6 +181,7 @@ def test_every_unit_starts_and_notifies_readiness(shop: Project, notified: Notif
     assert running.stop(within=60) == 0, running.log
 
 
+@pytest.mark.full
 def test_a_busy_unit_drains_within_its_grace(
     shop: Project, notified: Notified, eventually: Callable[..., object]
 ) -> None:

@@ -73,6 +73,7 @@ def test_lease_is_renewed_while_the_action_runs(tmp_path: Path, monkeypatch: pyt
     assert renewed.is_set()
 
 
+@pytest.mark.full
 def test_worker_without_tasks_is_alive_but_not_ready(shop: Project) -> None:
     shop.start_celeriac("worker", "web").wait_for_log("is not ready, because its app has no tasks")
     eventually(

@@ -80,6 +80,7 @@ def read(text: str, version: str) -> list[Any]:
     return list(reader.load_all(text))
 
 
+@pytest.mark.full
 @settings(SEEDED, max_examples=8)
 @given(text=TEXTS)
 def test_every_rendered_file_can_be_parsed(text: str, tmp_path: Path) -> None:
@@ -100,6 +101,7 @@ def test_every_rendered_file_can_be_parsed(text: str, tmp_path: Path) -> None:
         assert told.replace("$$", "$") == database
 
 
+@pytest.mark.full
 @settings(SEEDED, max_examples=60)
 @given(text=TEXTS)
 def test_a_shell_reads_the_defaults_of_the_example_environment(text: str, tmp_path: Path) -> None:

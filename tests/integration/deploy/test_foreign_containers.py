@@ -81,6 +81,7 @@ def test_task_that_the_platform_would_kill_becomes_a_dead_letter(shop, program, 
     eventually(lambda: "linger" in shop.celeriac("dead", "list").stdout, within=60)
 
 
+@pytest.mark.full
 def test_command_that_loads_no_app_finds_the_credential_provider(shop, postgres_url):
     shop.write("vault.py", "class Login:\n    def get_credentials(self):\n        return ('rotated',)\n")
     shop.environ.update(CELERY_BROKER_URL=f"{postgres_url}?credential_provider=vault.Login", PYTHONPATH="")

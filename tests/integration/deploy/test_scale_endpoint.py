@@ -111,7 +111,7 @@ def test_task_of_a_lost_worker_asks_for_a_new_one(shop):
     eventually(lambda: told(shop, ready=1, running=0), within=60)
 
 
-@pytest.mark.full(except_for=["sqs"])
+@pytest.mark.full
 @pytest.mark.parametrize("broker", ["sqs", "rabbitmq"])
 def test_task_counts_while_its_worker_is_elsewhere_and_cannot_reply(request, project, broker):
     server = request.getfixturevalue(f"{broker}_server")

@@ -10,6 +10,8 @@ from redis import Redis
 
 from support.project import PROGRAMS, Project
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 HERE = Path(__file__).parent
 MANUAL = HERE.parents[2] / "docs/reference/executors.md"
 

@@ -255,7 +255,7 @@ def test_model_how_to_serves_a_real_model(project):
     assert "PLAN-" not in worker.log + shop.celeriac("check").stderr
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 @pytest.mark.parametrize("system", ["stock", "prefork"])
 def test_sigterm_to_the_process_group_lets_tasks_finish(system, tmp_path, postgres_url):
     with open_shop(tmp_path, system, DATABASE=postgres_url) as shop:

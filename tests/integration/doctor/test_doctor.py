@@ -130,6 +130,7 @@ def start_worker(project: Project, pool: str) -> Running:
     return worker
 
 
+@pytest.mark.full
 def test_healthy_system_passes_every_rule(tmp_path: Path) -> None:
     """The most important one: no false alarm."""
     flights = Example("first-run", tmp_path / "flights", {})
@@ -198,6 +199,7 @@ def test_queue_without_a_worker_is_reported_until_one_starts(project) -> None:
     eventually(lambda: asked(shop)["findings"] == [], every=0.2)
 
 
+@pytest.mark.full
 def test_tasks_held_by_a_dead_worker_are_reported_until_requeued(project) -> None:
     shop = project(plan=plan_text(), tasks=TASKS)
     worker = start_worker(shop, "web")

@@ -110,7 +110,7 @@ def health(shop, *, ready=False):
     return probe.check_workers(str(shop.folder), None, 600, ready=ready)[1]
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 @executors("prefork", "threads", "gevent", "eventlet", full=["processes", "solo", "asyncio"])
 def test_async_tasks_share_a_module_level_client(start, redis_server, executor):
     shop, _, app = start(executor, CACHE_URL=redis_server.database(0))
@@ -149,6 +149,7 @@ def wait_until_ended(process):
     eventually(has_ended, within=60)
 
 
+@pytest.mark.full
 @executors("processes", full=["prefork"])
 def test_task_can_use_multiprocessing(start, executor):
     _, _, app = start(executor, "concurrency = 1")
@@ -156,7 +157,7 @@ def test_task_can_use_multiprocessing(start, executor):
         assert app.send_task("shop.parallel", [method]).get(60) == [1, 2]
 
 
-@pytest.mark.full(except_for=["forkserver-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_process_pool_of_a_task_ends_with_its_worker(start, executor, method):
@@ -171,6 +172,7 @@ def test_process_pool_of_a_task_ends_with_its_worker(start, executor, method):
         worker.signal(signal.SIGKILL)
 
 
+@pytest.mark.full
 @executors("processes", full=["prefork"])
 def test_soft_time_limit_ends_a_process_of_an_earlier_fork_server(start, executor):
     shop, _, app = start(executor, "concurrency = 1")
@@ -180,6 +182,7 @@ def test_soft_time_limit_ends_a_process_of_an_earlier_fork_server(start, executo
     wait_until_ended(child)
 
 
+@pytest.mark.full
 @executors("processes", full=["prefork"])
 def test_worker_forks_although_deprecation_warnings_are_errors(start, executor):
     _, _, app = start(
@@ -241,6 +244,7 @@ def test_probe_fails_when_a_background_loop_dies(start, executor):
     eventually(lambda: 'failing: background loop "sweeper" has stopped' in health(shop), within=60)
 
 
+@pytest.mark.full
 def test_worker_is_not_ready_until_one_of_its_slots_consumes(start):
     shop, _, _ = start("processes", files=["hold"])
     eventually(lambda: "not ready: its slots have not started to consume" in health(shop, ready=True))

@@ -260,7 +260,7 @@ def test_main_process_publishes_the_dead_letter_that_a_slot_was_holding(shop, nu
     assert shop.runs()[number.name] == 1
 
 
-@pytest.mark.full(except_for=["raises-crash-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 @pytest.mark.parametrize("ending", ["crash", "cold shutdown"])
 @pytest.mark.parametrize("end", ["returns", "raises", "is ignored"])
@@ -285,7 +285,7 @@ def test_task_that_has_ended_keeps_its_turn_until_its_result_is_stored(project, 
     assert runs.read_text().split() == ["first", "first", "second"]
 
 
-@pytest.mark.full(except_for=["late-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "gevent"])
 @pytest.mark.parametrize("ack", ["late", "early"])
 def test_task_that_a_cold_shutdown_stops_keeps_its_turn_only_if_it_comes_back(project, executor, ack):
@@ -315,7 +315,7 @@ def quit_during_delivery(**_):
 """
 
 
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["prefork", "threads", "asyncio"])
 def test_cold_shutdown_waits_until_the_transport_has_delivered_a_message(project, tmp_path, executor):
     """A shutdown inside the transport's code could wait forever for a lock that its own thread holds."""
@@ -348,7 +348,7 @@ Connection.parts, Connection.send_offset = 0, send_and_quit
 """
 
 
-@pytest.mark.full(except_for=["header"])
+@pytest.mark.full
 @pytest.mark.parametrize(("size", "parts"), [(1, 1), (5_000_000, 2)], ids=["header", "full-pipe"])
 def test_cold_shutdown_ends_although_a_prefork_child_has_half_a_task(project, tmp_path, size, parts):
     with running_redis(tmp_path) as redis:

@@ -225,6 +225,7 @@ def test_task_keeps_running_during_an_outage(project, broker, executor):
     assert len(shop.notes("started")) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("executor", "choice"),
     [
@@ -315,6 +316,7 @@ def test_task_on_rabbitmq_is_stopped_once_another_worker_has_started_it(project,
     assert len(shop.notes("stopped")) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("broker", "executor"),
     [

@@ -109,6 +109,7 @@ def test_task_whose_failure_cannot_be_stored_runs_again(project, server, executo
     eventually(lambda: app.AsyncResult(task_id).state == "SUCCESS")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_backend", [True, pytest.param(False, marks=pytest.mark.full)])
 @pytest.mark.parametrize("executor", EXECUTORS)
 def test_chord_fires_after_an_outage_while_its_body_was_being_sent(project, server, executor, is_backend):
@@ -142,7 +143,7 @@ def test_expiry_that_cannot_be_stored_is_stored_after_the_outage(project, server
 
 
 # Celery's gevent pool acknowledges a killed task at once, so nothing is left to deliver again.
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "asyncio"])
 def test_termination_that_cannot_be_stored_is_stored_after_the_outage(project, server, executor):
     shop, worker, app = start(project, server, executor, is_broker=False, is_backend=True)

@@ -121,7 +121,7 @@ def store(tmp_path):
     server.kill()
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork"])
 def test_task_that_holds_the_gil_keeps_its_permit(project, store, executor):
     shop = Shop(project, store, executor)

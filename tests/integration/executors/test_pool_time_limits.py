@@ -131,6 +131,7 @@ print(json.dumps([repr(each.get(timeout=100, propagate=False)) for each in sent]
 """
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_each_item_of_a_map_has_the_time_limits_of_its_policy(project):
     plan = PLAN.format(executor="processes", limit="time_limit") + ITEM_PLAN

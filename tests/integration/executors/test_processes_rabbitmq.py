@@ -47,6 +47,7 @@ def test_task_that_kills_its_process_is_dead_lettered_after_three_runs(shop: Sho
     assert len(shop.runs("poison")) == 3
 
 
+@pytest.mark.full
 def test_early_acked_task_fails_when_its_process_exits(shop: Shop) -> None:
     assert "WorkerLostError" in shop.ask("out = end(t.early.delay())")
 

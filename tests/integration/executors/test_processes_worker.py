@@ -130,7 +130,7 @@ def test_early_acked_task_fails_when_its_process_exits(shop: Shop) -> None:
     assert "WorkerLostError" in shop.ask("out = end(t.early.delay())")
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_early_ack_reaches_the_broker_before_the_task_starts(own_shop: Shop) -> None:
     own_shop.start()
     task_id = own_shop.ask("out = t.early_stall.delay().id")
@@ -211,7 +211,7 @@ def test_idle_slots_that_are_killed_are_replaced(shop: Shop) -> None:
     assert shop.ask("out = end(t.add.delay(2, 2))") == 4
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_a_terminated_task_is_revoked_and_a_waiting_one_never_runs(shop: Shop) -> None:
     out = shop.ask(
         "import pathlib\n"
@@ -242,7 +242,7 @@ def test_limits_and_rates_can_be_changed_while_it_runs(shop: Shop) -> None:
     assert out[1] > 1
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_queues_can_be_added_and_cancelled_while_it_runs(shop: Shop) -> None:
     out = shop.ask(
         "inspect = control.inspect(timeout=60, limit=1)\n"
@@ -262,7 +262,7 @@ def test_queues_can_be_added_and_cancelled_while_it_runs(shop: Shop) -> None:
     ]
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_the_pool_grows_and_shrinks_without_losing_a_task(shop: Shop) -> None:
     shop.ask("out = control.pool_grow(2)")
     eventually(lambda: len(shop.slots()) == 4)
@@ -280,7 +280,7 @@ def test_the_pool_grows_and_shrinks_without_losing_a_task(shop: Shop) -> None:
     assert len(shop.runs("shrunk")) == 1
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_slots_are_recycled_at_their_task_and_memory_limits(own_shop: Shop) -> None:
     path = own_shop.folder / "celeriac.toml"
     path.write_text(
@@ -309,7 +309,7 @@ def test_prefetched_tasks_do_not_exceed_max_tasks_per_child(own_shop: Shop) -> N
     assert all(pids.count(pid) <= 2 for pid in pids), pids
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_warm_shutdown_finishes_running_tasks_and_leaves_pending_ones(own_shop: Shop) -> None:
     own_shop.start()
     own_shop.send("shop.hold", '"warm"')
@@ -327,7 +327,7 @@ def test_warm_shutdown_finishes_running_tasks_and_leaves_pending_ones(own_shop: 
     assert len(own_shop.runs("warm")) == 1
 
 
-@pytest.mark.full(except_for=["sqlite"])
+@pytest.mark.full
 def test_cold_shutdown_requeues_running_tasks_after_the_grace_period(own_shop: Shop) -> None:
     own_shop.start()
     own_shop.send("shop.hold", '"cold"')

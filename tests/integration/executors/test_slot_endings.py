@@ -256,6 +256,7 @@ def compare(request, project, tmp_path):
         yield compare_cells
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("compare", ["postgres"], indirect=True)
 def test_slot_that_ends_during_an_outage_repeats_no_more_than_prefork(compare):
     compare([("recycling", "refusing"), ("time limit", "frozen"), ("SIGKILL", "slow")])

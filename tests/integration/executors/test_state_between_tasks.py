@@ -7,7 +7,7 @@ import pytest
 
 from applications import django_site
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sampled(one_in=3)]
 
 PLAN = """\
 [celeriac]
@@ -115,7 +115,7 @@ forking_executors = pytest.mark.parametrize("executor", ["processes", "prefork"]
 
 
 @forking_executors
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 def test_a_tasks_changes_to_its_process_end_with_it(project, executor):
     shop = project(plan=PLAN.format(slots=1, executor=executor), tasks=CHANGING_TASKS)
     shop.write("library.py", 'import os\nos.environ["LIBRARY_HOME"] = "set at import"\n')
@@ -136,6 +136,7 @@ def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
     )
 
 
+@pytest.mark.full
 @forking_executors
 @pytest.mark.parametrize(("slots", "reply"), [(1, "ann"), (2, "no pipe")])
 def test_slots_share_no_reading_position_and_no_pipe(project, executor, slots, reply):
@@ -151,6 +152,7 @@ def test_slots_share_no_reading_position_and_no_pipe(project, executor, slots, r
     assert "PLAN-941" in worker.log
 
 
+@pytest.mark.full
 def test_djangos_language_and_time_zone_end_with_their_task(project):
     site = django_site.DjangoSite(project(plan=django_site.PLAN))
     site.project.write("shop/tasks.py", django_site.TASKS + DJANGO_TASKS)

@@ -114,7 +114,7 @@ def dead_letters(shop):
     return {letter["task_id"]: letter["reason"] for letter in letters}
 
 
-@pytest.mark.full(except_for=["threads"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["threads", "solo", "asyncio"])
 def test_task_stops_itself_where_its_executor_cannot_stop_it(project, executor):
     with running_shop(project, executor) as (shop, worker, app):
@@ -183,7 +183,7 @@ def test_on_failure_runs_after_the_last_of_several_timeouts(project):
         assert len(notes(shop, "repeated")) == 3
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "gevent"])
 def test_task_that_catches_its_termination_does_not_succeed(project, executor):
     with running_shop(project, executor) as (shop, worker, app):

@@ -129,7 +129,7 @@ def start_worker(shop: Project) -> Running:
     return worker
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_the_order_holds_whichever_processes_a_deploy_updates_first(shop, database, is_full_run):
     def start_web() -> Running:
         url = database.url.render_as_string(hide_password=False)

@@ -231,7 +231,7 @@ def test_blocked_tasks_run_after_a_worker_was_killed(own_shop, eventually, time_
     assert {number for what, _, number in runs(shop) if what == "-"} == {str(each) for each in range(30)}
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_result_is_stored_for_a_task_that_was_blocked_after_redelivery(own_shop):
     shop, tasks = own_shop
     sent = [tasks["shop.fall"].delay(number) for number in range(3)]
@@ -253,6 +253,7 @@ def test_task_sent_by_name_respects_its_limit(shop, tasks):
     assert most_at_once(shop)["import-one"] <= 2
 
 
+@pytest.mark.full
 @on_one_broker
 def test_paused_tasks_and_keys_wait_until_they_are_resumed(shop, tasks, eventually):
     paused = shop.celeriac("pause", "task:shop.ask*", "key:big")
@@ -294,7 +295,7 @@ def test_a_limit_can_be_seen_and_changed_while_workers_run(shop, tasks, eventual
     assert "FLOW-014" in shop.celeriac("limits", "shop.sty").stderr
 
 
-@pytest.mark.full(except_for=["rabbitmq"])
+@pytest.mark.full
 def test_blocked_tasks_can_be_cancelled(own_shop, eventually):
     shop, tasks = own_shop
     worker = shop.start_celeriac("worker", "web")

@@ -211,7 +211,7 @@ def test_rate_limited_task_frees_its_slot_is_explained_and_can_expire(shop, brok
     assert abs(due - (runs(shop, "hourly")[0][0] + 3600)) < 30
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 def test_retry_counts_against_the_rate_limit(shop, eventually):
     worker = shop.start_celeriac("worker", "web")
     worker.wait_for_log("ready")

@@ -6,6 +6,8 @@ import pytest
 
 from applications.django_site import PLAN, DjangoSite
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 TASKS = """\
 import asyncio, threading
 from asgiref.sync import async_to_sync, sync_to_async

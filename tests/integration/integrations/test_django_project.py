@@ -49,6 +49,7 @@ def test_the_celery_app_of_a_site_is_adopted(site):
     assert asked == ["own", "site", "own", "celeriac.integrations.django.task:Task"]
 
 
+@pytest.mark.full
 def test_plan_can_be_defined_in_settings(site):
     made = site(settings='CELERIAC = {"name": "inline", "queues": {"default": {"max_wait": "5s"}}}\n')
     (made.folder / "celeriac.toml").unlink()

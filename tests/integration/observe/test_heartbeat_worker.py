@@ -52,7 +52,7 @@ def heartbeat(shop: Project) -> heartbeats.Heartbeat | None:
 
 
 @pytest.mark.parametrize(("executor", "slots"), [("prefork", 2), ("threads", 2), ("solo", 1)])
-@pytest.mark.full(except_for=["prefork-2"])
+@pytest.mark.full
 def test_heartbeat_reports_slots_and_busy_tasks(
     project: Callable[..., Project], eventually: Callable[..., object], executor: str, slots: int
 ) -> None:

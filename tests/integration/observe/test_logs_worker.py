@@ -55,7 +55,7 @@ def lose():
 
 
 @pytest.mark.parametrize(("executor", "concurrency"), [("prefork", 2), ("threads", 2), ("solo", 1)])
-@pytest.mark.full(except_for=["prefork-2"])
+@pytest.mark.full
 def test_worker_logs_as_configured_in_the_plan(
     project: Callable[..., Project], eventually: Callable[..., object], executor: str, concurrency: int
 ) -> None:

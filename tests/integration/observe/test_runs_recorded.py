@@ -79,7 +79,7 @@ def listed(shop, *arguments):
 
 
 @pytest.mark.parametrize("shop", ["prefork", "redis"], indirect=True)
-@pytest.mark.full(except_for=["prefork"])
+@pytest.mark.full
 def test_a_plan_with_records_keeps_every_run_of_its_workers(shop, runs, eventually):
     up = shop.start_celeriac("up")
     up.wait_for_log("ready:")

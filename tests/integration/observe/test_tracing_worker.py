@@ -109,6 +109,7 @@ def send(shop: Project, what: str) -> None:
     assert sent.returncode == 0, sent.stderr
 
 
+@pytest.mark.full
 def test_a_chain_with_a_retry_is_one_trace_from_send_to_run(
     project: Callable[..., Project], receiver: HttpReceiver, eventually: Callable[..., object]
 ) -> None:

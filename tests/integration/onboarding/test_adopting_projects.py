@@ -13,6 +13,8 @@ from celeriac.onboarding.adopting.adoption import snapshot_app_in_subprocess
 from celeriac.onboarding.adopting.discovery import find_queries_of_delayed_tasks
 from celeriac.plan import read_plan
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLAIN = """\
 from celery import Celery
 
@@ -94,6 +96,7 @@ def codes(said):
     return [advice["code"] for advice in said["advice"]]
 
 
+@pytest.mark.full
 def test_a_plain_module_keeps_routes_limits_and_its_secret(place):
     place.environ["OTHER_URL"] = "amqp://shop:s3cret@127.0.0.1:1/shop"
     place.write("tasks.py", PLAIN)
@@ -152,6 +155,7 @@ def test_custom_queue_strategy_keeps_kombus_transport(place):
     assert read_plan(place.folder / "celeriac.toml").celery["broker_transport"] == "redis"
 
 
+@pytest.mark.full
 def test_rabbitmq_queues_keep_their_type_and_exchange(place):
     settings = 'app.conf.update(task_default_queue_type="quorum", task_default_exchange="shop")\n'
     cluster = 'app.conf.broker_url = ["amqp://127.0.0.1:1//", "amqp://127.0.0.1:2//"]\n'
@@ -267,6 +271,7 @@ def test_import_error_of_the_project_is_shown_unchanged(place, code, text, said)
     assert not (place.folder / "celeriac.toml").exists()
 
 
+@pytest.mark.full
 def test_queue_name_that_a_plan_refuses_is_not_reported_as_an_import_error(place):
     place.write("tasks.py", f"{PLAIN}\napp.conf.task_default_queue = '[lab]_runs'\n")
     done = place.celeriac("adopt", "-A", "tasks", within=90)
@@ -362,6 +367,7 @@ def portal(place):
     return place
 
 
+@pytest.mark.full
 def test_line_for_an_installed_application_is_tried_in_its_settings_file(portal):
     report = adopted(portal, "-A", "stand_in")
     assert report["sender_line"].startswith("from portal_jobs import app;")
@@ -413,6 +419,7 @@ def test_variable_for_which_the_app_has_a_default_stays_optional(place):
     assert "redis://127.0.0.1:1/7" in place.celeriac("check").stdout
 
 
+@pytest.mark.full
 def test_settings_that_are_not_preserved_are_listed_as_a_failure(place):
     # This setting differs between any two imports.
     place.write("tasks.py", PLAIN + "import os\napp.conf.worker_concurrency = os.getpid()\n")
@@ -479,6 +486,7 @@ def test_app_that_exits_after_a_blocked_connection_is_told_how_to_allow_it(tmp_p
         snapshot_app_in_subprocess(tmp_path, "tasks")
 
 
+@pytest.mark.full
 def test_deployment_is_not_called_the_same_if_the_plan_lacks_part_of_it(place):
     place.write("tasks.py", 'from celery import Celery\n\napp = Celery("tasks")\n')
     place.write(
@@ -519,6 +527,7 @@ def create_app():
 """
 
 
+@pytest.mark.full
 def test_line_is_tried_in_the_factory_that_the_web_process_calls(place):
     place.write("shop.py", FLASK_FACTORY)
     place.write("broker.txt", "memory://")
@@ -536,6 +545,7 @@ def test_line_is_tried_in_the_factory_that_the_web_process_calls(place):
     assert report["is_line_tried"], "the app loads only in its own directory"
 
 
+@pytest.mark.full
 def test_second_app_and_missing_worker_command_are_reported(place):
     app = "from celery import Celery\napp = Celery(broker='redis://localhost:1', include={})\n"
     place.write("runner.py", app.format(["mail"]))
@@ -558,6 +568,7 @@ def test_imports_that_the_app_discards_are_a_difference(place):
     assert done.returncode == 1 and "APP-155" in done.stdout
 
 
+@pytest.mark.full
 def test_adoption_reports_a_cache_that_would_make_every_send_fail(place):
     place.write(
         "shop_settings.py",

@@ -4,7 +4,7 @@ import pytest
 
 from applications.django_site import PLAN, DjangoSite
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.sampled(one_in=3)]
 
 CANCEL = """
 import time

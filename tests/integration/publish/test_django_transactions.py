@@ -7,7 +7,7 @@ import pytest
 
 from applications.django_site import PLAN, TASKS, DjangoSite
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.sampled(one_in=4)]
 
 POLICIES = """
 [tasks."shop.once"]
@@ -232,6 +232,7 @@ def start_worker(site: DjangoSite):
     return worker
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_migrated", [True, False], ids=["in the table", "in memory"])
 def test_every_way_to_send_waits_for_the_commit_but_a_continuation_does_not(project, is_migrated):
     site = open_site(project, is_migrated=is_migrated)
@@ -259,6 +260,7 @@ def test_a_call_outlives_a_sender_that_dies_at_the_commit(project):
     assert (site.folder / "ran.txt").read_text() == "survived\n"
 
 
+@pytest.mark.full
 def test_sending_does_not_make_a_sqlite_transaction_fail_after_it_has_read(project):
     site = open_site(project, is_migrated=True)
     site.project.write("shop/tasks.py", TASKS.replace(".update(is_paid=True)", ".count()") + MORE_TASKS)
@@ -267,12 +269,14 @@ def test_sending_does_not_make_a_sqlite_transaction_fail_after_it_has_read(proje
     assert site.ask(BESIDE_THE_RELAY, within=250) == [20, 20]
 
 
+@pytest.mark.full
 def test_a_call_in_memory_follows_savepoints_and_outlasts_a_failing_hook(project):
     answer = open_site(project, is_migrated=False).ask(AROUND_HOOKS)
 
     assert answer == ["first", "second", "refused", "hook", "raised", "SEND-900"]
 
 
+@pytest.mark.full
 def test_a_call_is_dropped_if_a_caught_error_turns_the_commit_into_a_rollback(project, postgres_server):
     url = urlsplit(postgres_server.new_database())
     second = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
@@ -283,6 +287,7 @@ def test_a_call_is_dropped_if_a_caught_error_turns_the_commit_into_a_rollback(pr
     assert site.ask(AFTER_A_CAUGHT_ERROR) == ["before, recovered", "on commit, recovered", "after, recovered"]
 
 
+@pytest.mark.full
 def test_a_call_belongs_to_a_manual_transaction_that_has_written(project):
     site = open_site(project, is_migrated=True)
     start_worker(site)
@@ -291,10 +296,12 @@ def test_a_call_belongs_to_a_manual_transaction_that_has_written(project):
     assert "rollback" not in (site.folder / "ran.txt").read_text()
 
 
+@pytest.mark.full
 def test_a_coroutine_sends_in_the_transaction_of_the_thread_that_awaits_it(project):
     assert len(open_site(project, is_migrated=True).ask(FROM_A_COROUTINE)) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("sending", "joins"), [("", False), ("[sending]\non_commit = true\n", True)])
 def test_an_adopted_app_keeps_celerys_delay_until_its_plan_opts_in(project, sending, joins):
     site = DjangoSite(project(plan=PLAN + sending))

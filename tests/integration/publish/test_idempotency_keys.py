@@ -199,7 +199,7 @@ def make(request, project, tmp_path) -> Iterator:
 BROKERS = ["redis", "cluster", "postgres", "sqlite"]
 
 
-@pytest.mark.full(except_for=["redis"])
+@pytest.mark.full
 @pytest.mark.parametrize("broker", BROKERS)
 def test_undisturbed_hand_offs_leave_keys_for_an_hour(make, broker):
     # A chord or a beat that stalls for a few seconds would rightly keep its key.

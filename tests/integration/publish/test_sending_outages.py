@@ -211,6 +211,7 @@ def test_retry_is_not_spooled(tmp_path: Path) -> None:
     assert _kept(app) == 0
 
 
+@pytest.mark.full
 def test_control_command_fails_with_the_kombu_error(tmp_path: Path) -> None:
     app = _app(f"redis://{AWAY}/0", tmp_path, spool=Spool())
     with pytest.raises(OperationalError) as raised:
@@ -453,7 +454,7 @@ def flaky(self):
 """
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["prefork", "threads", "processes"])
 def test_task_waits_until_its_retry_can_be_published(project, eventually, executor: str) -> None:
     plan = f"""

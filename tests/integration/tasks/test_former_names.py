@@ -113,6 +113,7 @@ def test_encrypted_tasks_survive_a_rename(project):
     rename_with_pending_work(project, plan, KEYS=new_key())
 
 
+@pytest.mark.full
 def test_schedule_and_protocol_1_message_may_use_a_former_name(project):
     schedule = '[schedules.sum]\ntask = "shop.sum"\nargs = [[3, 4]]\nevery = "1s"\n'
     shop = project(plan=PLAN.format(**SQLITE, executor="solo") + schedule, tasks=NEW_TASKS)

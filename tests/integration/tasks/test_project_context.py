@@ -9,6 +9,8 @@ from celeriac import adopt
 from support.messages import take_all
 from support.project import PLAN, TASKS
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 OTHER_APP = 'from celery import Celery\n\nother = Celery("other", broker="memory://")\n'
 CREATE_APP = "import celeriac\napp = celeriac.create_app()\n"
 NOISY_TASKS = f"""\
@@ -203,6 +205,7 @@ def test_shared_task_is_not_reported_if_a_sender_creates_the_app(project):
     assert problems(shop) == []
 
 
+@pytest.mark.full
 def test_celery_command_finds_the_plans_app_in_a_task_module(project):
     shop = project(tasks="import celeriac\n\n@celeriac.task\ndef add(x, y):\n    return x + y\n")
     shop.start_celery("-A", "shop_tasks", "worker", "-c", "1", "-l", "INFO").wait_for_log(" ready.")
@@ -245,6 +248,7 @@ def test_missing_env_file_is_a_coded_error(project):
     assert "PLAN-026" in project().celeriac("--env-file", "absent", "check").stderr
 
 
+@pytest.mark.full
 def test_application_output_goes_to_stderr_with_json(project):
     sent = project(tasks=NOISY_TASKS).celeriac("send", "shop.add", "1", "2", "--json", anew=True)
 

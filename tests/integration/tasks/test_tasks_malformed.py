@@ -16,6 +16,8 @@ from applications.worker_shop import WorkerShop
 from support.project import Project
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLAN = """\
 [celeriac]
 name = "shop"

@@ -113,6 +113,7 @@ def test_task_interrupted_by_cold_shutdowns_is_not_counted_as_a_crash(shop):
     assert sent.state != "FAILURE"
 
 
+@pytest.mark.full
 def test_cold_shutdown_after_a_warm_one_does_not_wait_again(shop):
     shop = shop()
     worker = start_ready_worker(shop)

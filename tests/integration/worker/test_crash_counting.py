@@ -42,7 +42,7 @@ def test_task_that_kills_the_worker_at_once_is_caught(project, executor):
     assert (shop.dead_letters(), shop.count("started")) == ({"killer": "poison"}, {"killer": 5})
 
 
-@pytest.mark.full(except_for=["sqlite-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_nothing_starts_beside_a_last_attempt(project, request, broker, executor):
@@ -63,7 +63,7 @@ def test_nothing_starts_beside_a_last_attempt(project, request, broker, executor
     assert [unlucky.get(60), shop.send("work", "afterwards").get(60)] == ["unlucky", "afterwards"]
 
 
-@pytest.mark.full(except_for=["rabbitmq-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "gevent", "eventlet"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, executor):
@@ -87,7 +87,7 @@ def test_deploys_never_make_a_long_task_a_suspect(project, request, broker, exec
     assert shop.dead_letters() == {}
 
 
-@pytest.mark.full(except_for=["quorum-running"])
+@pytest.mark.full
 @pytest.mark.parametrize("first_run", ["running", "ended"])
 @pytest.mark.parametrize("queue_type", ["quorum", "classic"])
 def test_task_that_returns_to_a_disconnected_worker_gets_its_result(
@@ -119,7 +119,7 @@ def test_task_that_returns_to_a_disconnected_worker_gets_its_result(
         assert result.get(60) == "long"
 
 
-@pytest.mark.full(except_for=["classic"])
+@pytest.mark.full
 @pytest.mark.parametrize("queue_type", ["quorum", "classic"])
 def test_redelivered_task_keeps_running_while_its_only_worker_reconnects(
     project, rabbitmq_server, queue_type
@@ -142,7 +142,7 @@ def test_redelivered_task_keeps_running_while_its_only_worker_reconnects(
     assert shop.count("started")["long"] == 2
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads"])
 def test_redelivery_stores_its_result_although_the_run_ids_are_gone(project, rabbitmq_server, executor):
     shop = CrashShop(project, rabbitmq_server.new_vhost(), 1, f'executor = "{executor}"\nmingle = false')

@@ -8,6 +8,8 @@ import pytest
 
 from servers.redis_server import free_port
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLAN = """\
 [celeriac]
 imports = ["shop_tasks"]

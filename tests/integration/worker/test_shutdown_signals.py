@@ -81,7 +81,7 @@ SEQUENCES = ("SIGTERM", "SIGQUIT", "SIGTERM SIGQUIT", "SIGINT SIGINT")
 SHORT_TASKS = 60
 
 
-@pytest.mark.full(except_for=["0-processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio"])
 @pytest.mark.parametrize("seed", range(8))
 def test_signal_at_a_random_line_while_the_broker_stalls(project, tmp_path, executor, seed):
@@ -152,7 +152,7 @@ def quit_during(shop, task):
     return worker, task_id
 
 
-@pytest.mark.full(except_for=["processes"])
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["processes", "prefork", "threads", "asyncio", "gevent", "solo"])
 def test_cold_shutdown_ends_as_soon_as_the_tasks_have_finished(project, tmp_path, executor):
     with running_redis(tmp_path) as redis:
@@ -208,7 +208,7 @@ def test_task_that_does_not_stop_is_killed_but_not_lost(project, tmp_path, execu
         assert (task_id in shop.celeriac("dead", "list", "--json").stdout) == (ack == "early"), worker.log
 
 
-@pytest.mark.full(except_for=["redis-gevent-full"])
+@pytest.mark.full
 @pytest.mark.parametrize("waiting", [pytest.param(0, id="quiet"), pytest.param(3, id="full")])
 @pytest.mark.parametrize("executor", ["gevent", "eventlet"])
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
@@ -246,6 +246,7 @@ def block_soon(sender, **_):
 """
 
 
+@pytest.mark.full
 def test_worker_exits_at_its_deadline_whatever_its_main_thread_waits_for(project):
     shop = make_shop(project, "sqlite:///broker.db", "processes", "", BLOCKS_THE_EVENT_LOOP)
     worker = shop.start_celeriac("worker", "web")

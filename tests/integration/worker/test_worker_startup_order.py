@@ -32,6 +32,7 @@ def test_worker_starts_beside_an_env_file_after_celery_was_imported(project, exe
     assert shop.celeriac("send", "shop.add", "2", "3", "--wait", "50").stdout == "5\n"
 
 
+@pytest.mark.full
 def test_gevent_patches_before_the_env_file_or_the_broker_choice_import_anything(project, redis_server):
     pytest.importorskip("gevent")
     brokers = f'broker = ["{redis_server.database(0)}", "sqlite:///broker.db"]\nimports'

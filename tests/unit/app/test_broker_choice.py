@@ -171,6 +171,7 @@ def test_others_follow_the_choice_while_its_holder_lives(tmp_path, redis_server,
     assert broker_selection.select_broker(plan_of(tmp_path, FILE, redis_server.url)).broker == FILE
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_processes_that_start_together_hold_one_choice(tmp_path, redis_server, nobody):
     together = [another_process(tmp_path, nobody, redis_server.url, FILE, hold=True) for _ in range(3)]

@@ -37,6 +37,7 @@ def shop(tmp_path, monkeypatch):
         yield shop
 
 
+@pytest.mark.full
 def test_each_card_lists_and_fixes_only_its_own_calls(shop):
     def find_cards():
         problems = shop.console.get("/", headers=JSON).json()["problems"]

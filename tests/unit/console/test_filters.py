@@ -34,6 +34,7 @@ ABSENT = {
 }
 
 
+@pytest.mark.full
 def test_each_filter_excludes_waiting_dead_and_finished_tasks(tmp_path):
     plan = made_in(tmp_path, records=Records())
     app = app_of(plan)

@@ -13,6 +13,8 @@ from celeriac.deadletters import CallEdit
 from celeriac.plan import Console, Policy, Schedule
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 JSON = {"accept": "application/json"}
 
 
@@ -228,6 +230,7 @@ def test_schedule_is_deleted_only_as_it_was_shown_and_an_edit_names_its_skip(con
     assert "Asia/Tokyo" in client.post("/schedules", json=fields | {"timezone": "Tokyo"}).text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("text", "delay_s"), [("now", 0), ("1h30m", 5400), ("1h 30m", 5400)])
 def test_task_is_rescheduled_to_now_or_by_several_units(console, text, delay_s):
     client = console()

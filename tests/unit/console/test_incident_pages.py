@@ -79,6 +79,7 @@ def test_interval_of_a_chart_lists_only_the_runs_that_failed_in_it(tmp_path, sto
             assert [runs.search(each).count for each in filters] == [1, 0, 1]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("stopped_wall_clock")
 def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
     client, now = console(records=Records()), time.time()
@@ -91,6 +92,7 @@ def test_change_that_is_only_advice_is_in_both_summaries(console, capsys):
     assert capsys.readouterr().out.splitlines()[-1].startswith("1 change to review (")
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.usefixtures("stopped_wall_clock")
 def test_incident_has_a_chart_that_leads_to_its_runs_and_can_be_muted(console):
@@ -180,6 +182,7 @@ def test_workflow_names_its_longest_part(console):
     assert f"Of 43s, the longest part was {TASK}: 40s." in client.get("/workflows/a").text
 
 
+@pytest.mark.full
 def test_overview_lists_the_incidents_of_doctor_and_each_can_be_muted(console):
     client = console(records=Records())
     keep(client.plan, letter(1, task="<b>`a`"), letter(2, died_at=time.time() - 86_400))

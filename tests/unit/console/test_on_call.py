@@ -131,6 +131,7 @@ def flood(client):
     return [task.delay(number, source=source).id for number, source in enumerate(["acme"] * 5 + ["acme-2"])]
 
 
+@pytest.mark.full
 def test_backlog_is_broken_down_and_one_key_is_paused_and_cancelled(console):
     client = console(records=FULL, tasks={"shop.import_row": Policy(key="source", concurrency=2)})
     ids = flood(client)

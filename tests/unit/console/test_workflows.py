@@ -19,6 +19,8 @@ from celeriac.runtime import System
 from celeriac.security.encryption import new_key
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 JSON = {"accept": "application/json"}
 
 
@@ -107,6 +109,7 @@ def test_cancel_finds_a_chain_in_a_group_or_says_that_it_cannot(console, form):
     assert ("cannot be decoded" in str(operation["errors"])) == (form == "unreadable")
 
 
+@pytest.mark.full
 def test_cancel_says_that_it_could_not_search_for_members(console, monkeypatch):
     client = console(records=Records())
     monkeypatch.setattr(type(BrokerPendingStore(System(client.plan, dict)).admin), "is_searchable", False)
@@ -143,6 +146,7 @@ def test_page_of_a_chains_id_cancels_the_chain(console):
     assert "/tasks/last/cancel" not in client.get("/tasks/last").text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("records", [None, Records()], ids=["no history", "not yet recorded"])
 def test_id_of_a_chain_opens_its_steps_and_is_found_by_a_search(console, records):
     client = console(records=records)
@@ -167,6 +171,7 @@ def test_id_of_a_chain_opens_its_steps_and_is_found_by_a_search(console, records
     assert client.post(f"/tasks/{last.id}/cancel", json={}).json()["said"] == "Cancelled 4 tasks."
 
 
+@pytest.mark.full
 def test_step_that_the_graph_lacks_is_not_shown_as_the_workflow(console):
     client = console()
     app = app_of(client.plan)
@@ -185,6 +190,7 @@ def test_step_that_the_graph_lacks_is_not_shown_as_the_workflow(console):
     assert not is_shown_as_workflow(last.parent.results[1])
 
 
+@pytest.mark.full
 def test_id_of_a_chain_shows_the_recorded_steps_before_and_after_its_end(console):
     client = console(records=Records())
     steps = [(0, "shop.resize", "second"), (1, "shop.publish", "last")]
@@ -214,6 +220,7 @@ def test_history_leads_from_a_chains_id_to_a_step_without_a_message(console):
     assert not gaps
 
 
+@pytest.mark.full
 def test_id_of_a_step_in_the_middle_cancels_no_earlier_step(console):
     plan = console().plan
     app = app_of(plan)

@@ -54,6 +54,7 @@ def test_the_original_is_kept_from_the_first_edit_on(bench):
     assert twice.original["headers"] == letter.headers
 
 
+@pytest.mark.full
 def test_dates_in_arguments_that_were_not_touched_stay_dates(bench):
     from datetime import UTC, datetime
 

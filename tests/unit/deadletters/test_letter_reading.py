@@ -49,6 +49,7 @@ def records(tmp_path_factory):
     records.close()
 
 
+@pytest.mark.full
 @settings(max_examples=80, deadline=None)
 @given(
     body=st.binary() | st.text() | st.none(),

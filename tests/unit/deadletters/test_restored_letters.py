@@ -12,6 +12,8 @@ from celeriac.errors import LetterError
 from celeriac.records import DeadLetterStore
 from celeriac.runtime import System
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 
 @pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.full)])
 def shop(request, tmp_path):

@@ -11,6 +11,8 @@ from celeriac.doctor.detection.detector import detect_changes
 from celeriac.doctor.explaining.change_wording import describe_change
 from celeriac.records.activity import Activity, ActivityRow
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 START = 1_800_000_000
 ONSET = 1205
 USUAL = {

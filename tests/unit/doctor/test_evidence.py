@@ -34,7 +34,7 @@ from celeriac.records.activity import Activity, ActivityRow
 from celeriac.runtime import System
 from celeriac.system.death_log import DeathLog, LoggedDeath
 
-pytestmark = pytest.mark.usefixtures("stopped_wall_clock")
+pytestmark = [pytest.mark.usefixtures("stopped_wall_clock"), pytest.mark.sampled(one_in=3)]
 
 STACK = '  File "/app/shop.py", line 7, in bill\n    charge()\n  File "/x/site-packages/{}", line 1, in get\n'
 

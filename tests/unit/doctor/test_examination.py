@@ -91,6 +91,7 @@ def test_each_rule_has_a_unique_code_and_name():
     assert all(rule.about for rule in RULES)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_doctor_reference_is_current():
     root = Path(__file__).resolve().parents[3]

@@ -360,6 +360,7 @@ def test_incident_that_a_follower_opened_during_an_outage_is_handed_to_the_leade
     assert (events(hook), len(read_incidents(shop.plan))) == (["opened"], 1)
 
 
+@pytest.mark.full
 def test_outdated_follower_does_not_reopen_an_ended_incident(shop, hook, monkeypatch):
     with start_notifier(shop) as leader, start_notifier(shop) as follower:
         leader.check(), leader.check(), follower.check()
@@ -448,6 +449,7 @@ def test_command_sends_a_test_message_and_reports_failures(project, hook):
     assert shop.celeriac("notifier", "--test").returncode == 1
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_open_incident_is_exported(project):
     shop, port = project(), free_port()

@@ -56,6 +56,7 @@ def test_beat_sends_what_celerys_schedulers_send(
     assert int(ended.stdout.split()[0]) > 20, "too few calls to compare"
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_rows_follow_the_code_and_the_admin(tmp_path: Path) -> None:
     cases = Path(__file__).with_name("django_row_cases.py")

@@ -11,6 +11,8 @@ from celeriac.control.policies.pausing import pause
 from celeriac.runtime import System
 from support.messages import take_all
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 #: A digit is a group of that size, "t" a task, and two of them together a chord.
 SHAPES = ["2 2 2", "2 2 2 2 t", "22 2t", "t 22 22", "22 t 2", "22 22 22"]
 

@@ -19,6 +19,7 @@ from celeriac.transports.sqlite.store import BrokerFileConnection
 FORKS = 20
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_child_forked_in_the_middle_of_a_write_can_use_the_file(tmp_path: Path) -> None:
     store = BrokerFileConnection(ParsedBrokerUrl(tmp_path / "broker.db", "relaxed"))

@@ -118,7 +118,7 @@ def test_any_text_is_stored_in_any_encoding(
 
 
 @pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pgbouncer"])
-@pytest.mark.full(except_for=["pgbouncer"])
+@pytest.mark.full
 def test_every_store_assumes_the_role_of_a_django_database(
     postgres_url: str, tmp_path: Path, is_pooled: bool
 ) -> None:

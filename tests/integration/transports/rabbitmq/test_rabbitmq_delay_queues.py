@@ -58,6 +58,7 @@ def broker(rabbitmq_server: RabbitMQServer) -> Iterator[Broker]:
         yield Broker(app, connection, url.rpartition("/")[2])
 
 
+@pytest.mark.full
 def test_deleted_queue_does_not_block_the_delayed_tasks_of_others(
     broker: Broker, eventually: Eventually
 ) -> None:

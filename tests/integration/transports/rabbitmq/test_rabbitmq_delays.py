@@ -104,7 +104,7 @@ def test_delayed_tasks_do_not_block_ready_ones(shop: Project, time_budget) -> No
     eventually(lambda: delayed() >= 30)
 
 
-@pytest.mark.full(except_for=["newest"])
+@pytest.mark.full
 def test_a_delayed_task_runs_when_it_is_due(shop: Project, time_budget) -> None:
     late = ask(
         shop,
@@ -116,7 +116,7 @@ def test_a_delayed_task_runs_when_it_is_due(shop: Project, time_budget) -> None:
     time_budget(max(late), 5)
 
 
-@pytest.mark.full(except_for=["newest"])
+@pytest.mark.full
 def test_a_retry_waits_at_the_broker_and_comes_back_to_its_queue(shop: Project, time_budget) -> None:
     took, queue = ask(
         shop, "began = time.time()\nran, queue = t.mail.delay().get(timeout=60)\nout = [ran - began, queue]"
@@ -126,7 +126,7 @@ def test_a_retry_waits_at_the_broker_and_comes_back_to_its_queue(shop: Project, 
     assert queue == "mail.out"
 
 
-@pytest.mark.full(except_for=["newest"])
+@pytest.mark.full
 def test_delayed_task_reaches_a_recreated_queue(shop: Project) -> None:
     ran = ask(
         shop,

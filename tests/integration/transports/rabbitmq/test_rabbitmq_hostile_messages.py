@@ -15,6 +15,8 @@ from servers.rabbitmq_server import RabbitMQServer
 from support.project import Project
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 PLAN = """\
 [celeriac]
 name = "shop"

@@ -79,6 +79,7 @@ def types(server: RabbitMQServer, url: str) -> dict[str, str]:
     return {each["name"]: each["type"] for each in found if each["durable"] and each["name"] != CLOCK_QUEUE}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("said", ["", '[celery]\ntask_default_queue_type = "classic"\n'])
 def test_new_queues_are_quorum_queues_unless_the_plan_says_otherwise(
     said: str, rabbitmq_server: RabbitMQServer, project: Callable[..., Project]
@@ -126,7 +127,7 @@ queue = "theirs"
 
 
 @pytest.mark.parametrize("exchange", ["direct", "topic"])
-@pytest.mark.full(except_for=["direct"])
+@pytest.mark.full
 def test_stock_and_celeriac_processes_share_quorum_queues(
     exchange: str, rabbitmq_server: RabbitMQServer, redis_server: RedisServer, project: Callable[..., Project]
 ) -> None:

@@ -99,6 +99,7 @@ def app(shop: Project) -> Iterator[Any]:
         yield made
 
 
+@pytest.mark.full
 def test_running_tasks_send_their_follow_ups_to_a_full_server(shop: Project, app: Any, client: Any) -> None:
     def note(name: str) -> Any:
         return app.signature("shop.note", [name], immutable=True)

@@ -46,6 +46,7 @@ def drain_until(connection, condition):
     eventually(drained)
 
 
+@pytest.mark.full
 def test_worker_runs_a_redelivered_task_without_client_and_psubscribe(restricted, project):
     tasks = """
 import os, pathlib

@@ -111,6 +111,7 @@ def test_task_of_a_dead_worker_is_requeued_after_a_clock_change(hours: int, serv
     assert Worker(server.url).works(60) == ["task"]
 
 
+@pytest.mark.full
 def test_outage_does_not_expire_the_lease_of_a_live_consumer(tmp_path: Path) -> None:
     frozen = FaultyRedis(tmp_path)
     try:
@@ -186,6 +187,7 @@ def test_consumer_reconnects_although_redis_py_health_checks_are_enabled(server:
     assert worker.works(60) == ["task"]
 
 
+@pytest.mark.full
 def test_send_succeeds_if_redis_accepts_writes_again_before_the_deadline(
     server: RedisServer, tmp_path: Path
 ) -> None:

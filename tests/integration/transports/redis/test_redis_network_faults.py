@@ -28,6 +28,8 @@ from faults.network_proxy import NetworkLink
 from support.messages import take_all
 from support.waiting import eventually
 
+pytestmark = pytest.mark.sampled(one_in=3)
+
 JOBS = Queue("jobs", routing_key="jobs")
 DELAYED = "celeriac:{jobs}:delayed"
 

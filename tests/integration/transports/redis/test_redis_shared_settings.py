@@ -105,6 +105,7 @@ def test_failover_list_whose_first_server_is_down(protected, tmp_path):
     assert "secret" not in app.backend.as_uri()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("executor", ["threads", pytest.param("processes", marks=pytest.mark.full)])
 def test_running_worker_follows_a_failover_list(project, redis_server, executor):
     redis_server.flush()

@@ -48,6 +48,7 @@ def server(tmp_path: Path) -> Iterator[TlsRedisServer]:
         yield running
 
 
+@pytest.mark.full
 def test_broker_results_and_coordination_use_mutual_tls(
     server: TlsRedisServer,
     project: Callable[..., Project],

@@ -79,6 +79,7 @@ def test_inspect_and_control_reach_every_worker(shop: Project, eventually: Calla
     eventually(lambda: slots() == {"one@test": 3, "two@test": 2}, within=60)
 
 
+@pytest.mark.full
 def test_a_revoked_task_does_not_run_and_a_terminated_one_ends(
     shop: Project, eventually: Callable[..., Any]
 ) -> None:

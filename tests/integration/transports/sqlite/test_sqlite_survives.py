@@ -353,6 +353,7 @@ def test_a_locked_file_is_refused_after_a_while_and_works_again_afterwards(tmp_p
         assert take_all(connection) == [1, 3]
 
 
+@pytest.mark.full
 def test_a_worker_outlives_a_lock_that_is_held_too_long(
     project: Callable[..., Project], eventually: Callable[..., Any]
 ) -> None:

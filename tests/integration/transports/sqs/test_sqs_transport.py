@@ -146,6 +146,7 @@ def test_consumer_recovers_after_an_outage(broker: Broker, line: Proxy) -> None:
     assert reader.drain(2) == ["before", "after"]
 
 
+@pytest.mark.full
 def test_failed_ack_is_retried(broker: Broker, line: Proxy) -> None:
     send(broker.connect(), "once")
     config = {"retries": {"total_max_attempts": 1}, "connect_timeout": 1, "read_timeout": 2}
