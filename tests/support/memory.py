@@ -1,8 +1,19 @@
-"""The live memory of this process. Resident memory also includes what has been freed but not returned."""
+"""The live memory of a process. Resident memory also includes what has been freed but not returned."""
 
 import ctypes
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from support.waiting import eventually
 
 _FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
+_COUNT_BLOCKS = """
+import gc, sys
+gc.collect()
+with open({answer!r}, "w") as answer:
+    answer.write(str(sys.getallocatedblocks()))
+"""
 
 
 class _MallocInfo(ctypes.Structure):
@@ -15,3 +26,13 @@ def allocated_mib() -> float:
     mallinfo.restype = _MallocInfo
     info = mallinfo()
     return float(info.uordblks + info.hblkhd) / 2**20
+
+
+def count_live_blocks(pid: int) -> int:
+    """Make another Python process collect its garbage, and return how many blocks it then has."""
+    with TemporaryDirectory() as folder:
+        script, answer = Path(folder, "count.py"), Path(folder, "answer")
+        answer.touch()
+        script.write_text(_COUNT_BLOCKS.format(answer=str(answer)))
+        sys.remote_exec(pid, script)
+        return int(eventually(answer.read_text))
