@@ -35,7 +35,7 @@ def add_options(parser: pytest.Parser) -> None:
     parser.addoption(
         "--omitted",
         action="store_true",
-        help="run only the tests marked full, with their variants sampled in pairs",
+        help="run only what CI omits: the rest of the sampled tests, and those marked full in pairs of variants",
     )
     parser.addoption(
         "--variants", type=int, metavar="N", help="with --omitted, run at most N variants of each test"
@@ -58,12 +58,13 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     check_full_markers(items)
-    for item in find_unsampled(items):
-        item.add_marker(pytest.mark.full, append=False)
     in_stage = [item for item in items if is_in_stage(config, item)]
+    unsampled = find_unsampled(in_stage)
     if config.getoption("--omitted"):
-        selected = set(sample_omitted(in_stage, config.getoption("--variants")))
+        selected = {*unsampled, *sample_omitted(in_stage, config.getoption("--variants"))}
     else:
+        for item in unsampled:
+            item.add_marker(pytest.mark.full, append=False)
         selected = {item for item in in_stage if is_wanted(config, item)}
     config.hook.pytest_deselected(items=[item for item in items if item not in selected])
     items[:] = [item for item in items if item in selected]
