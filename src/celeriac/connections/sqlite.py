@@ -136,7 +136,7 @@ class WriterQueue:
 
     @contextmanager
     def taking_turn(self) -> Iterator[None]:
-        """Wait for the earlier threads. If they are stuck, go on, so that the caller gets SQLite's own error."""
+        """Wait for the earlier writers. If none makes progress, continue, so that SQLite reports the locked file."""
         lock = self._lock.get()
         has_turn = False
         try:
