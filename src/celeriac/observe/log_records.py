@@ -8,12 +8,12 @@ arguments.
 import json
 import logging
 import re
-import traceback
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
 from celeriac.redaction import MAX_TEXT_CHARS, escape_control_characters, redacted, redacted_values, shortened
+from celeriac.system.tracebacks import format_exception
 
 _AT_MARGIN = re.compile(r"\n(?=\S)")
 
@@ -104,4 +104,4 @@ def escape_lines(text: str) -> str:
 
 def _traceback_parts(record: logging.LogRecord) -> list[str]:
     error = record.exc_info[1] if isinstance(record.exc_info, tuple) else None
-    return [] if error is None else traceback.format_exception(error)
+    return [] if error is None else format_exception(error)

@@ -1,10 +1,10 @@
-"""The cached traceback of a retry has the same text as Python's own."""
+"""A cached traceback has the same text as Python's own."""
 
 import traceback
 
 import pytest
 
-from celeriac.fast_paths.retries import format_exception_with_cached_frames
+from celeriac.system.tracebacks import format_exception
 
 
 def plain(number):
@@ -73,6 +73,4 @@ def test_repeated_failures_keep_their_own_messages_and_lines(fail):
     for number in range(4):
         with pytest.raises(Exception) as raised:
             fail(number)
-        assert format_exception_with_cached_frames(raised.value) == "".join(
-            traceback.format_exception(raised.value)
-        )
+        assert format_exception(raised.value) == traceback.format_exception(raised.value)
