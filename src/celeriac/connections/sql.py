@@ -5,6 +5,7 @@ import importlib.util
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 lazy from sqlite3 import Cursor
@@ -13,6 +14,7 @@ from sqlalchemy import URL, Connection, Dialect, Engine, QueuePool, create_engin
 from sqlalchemy.exc import ArgumentError, DBAPIError, OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.pool import Pool, PoolProxiedConnection
+from sqlalchemy.util import LRUCache
 
 from celeriac.connections import SQL_SCHEMES, sqlite
 from celeriac.connections.postgres import READ_ONLY_STATE, TRANSIENT_STATES, TableOwner
@@ -42,6 +44,8 @@ _MAX_CONNECTIONS = 15
 _URL_OPTION = "celeriac_url"
 #: Marks the SQLite engines of this module.
 _SQLITE_OPTION = "celeriac_sqlite"
+#: Many engines last for one action or page. With a cache of its own, each would compile its statements again.
+_COMPILED_STATEMENTS = LRUCache[object, object](1000)
 
 
 def open_engine(url: str, folder: Path, owner: TableOwner = "records") -> Engine:
@@ -74,7 +78,6 @@ def open_engine(url: str, folder: Path, owner: TableOwner = "records") -> Engine
             fix="use a SQLite or PostgreSQL URL in [celeriac].state",
         )
     engine = _create_sqlite_engine(parsed, folder)
-    engine.update_execution_options(**{_SQLITE_OPTION: True})
     reset_after_fork(engine, reset_pool_after_fork)
     return engine
 
@@ -213,8 +216,16 @@ def _create_sqlite_engine(parsed: URL, folder: Path) -> Engine:
             fix="give this user write access, or name another file in [celeriac].state, "
             "like sqlite:////var/lib/shop/records.db",
         ) from error
+    model = _model_engine(path.absolute())
+    options = {_SQLITE_OPTION: True, "compiled_cache": _COMPILED_STATEMENTS}
+    return Engine(model.pool.recreate(), model.dialect, model.url, execution_options=options)
+
+
+@lru_cache(maxsize=16)
+def _model_engine(path: Path) -> Engine:
+    """Return an engine that never connects. The engines of its file copy its pool, and share its dialect."""
     engine = create_engine(
-        URL.create("sqlite+pysqlite", database=str(path.absolute())),
+        URL.create("sqlite+pysqlite", database=str(path)),
         poolclass=ForkSafePool,
         connect_args={"timeout": sqlite.SQLITE_WAITS_S, "factory": sqlite.Connection},
     )
@@ -253,7 +264,8 @@ def _create_postgres_engine(url: PostgresUrl, owner: TableOwner) -> Engine:
     limits = postgres_pool.PoolLimits(
         "sql", _MAX_CONNECTIONS, CONNECT_TIMEOUT_S, REPLY_TIMEOUT_S, ping_timeout_s=PING_TIMEOUT_S
     )
-    return postgres_engine.create_borrowing_engine(url, owner, limits, {_URL_OPTION: url})
+    options = {_URL_OPTION: url, "compiled_cache": _COMPILED_STATEMENTS}
+    return postgres_engine.create_borrowing_engine(url, owner, limits, options)
 
 
 def display_url(engine: Engine) -> str:

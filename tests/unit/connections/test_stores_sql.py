@@ -53,3 +53,16 @@ def test_postgres_without_its_driver_names_the_extra(tmp_path):
     with pytest.raises(RecordsError, match="RECORD-005") as refused:
         open_engine("postgresql://user:secret@host/db", tmp_path)
     assert "celeriac[postgres]" in refused.value.fix
+
+
+def test_engines_of_one_file_share_statements_but_not_connections(tmp_path):
+    lasting = open_engine("sqlite:///r.db", tmp_path)
+    brief = open_engine("sqlite:///r.db", tmp_path)
+    with lasting.connect() as connection:
+        connection.execute(text("SELECT 'shared'"))
+    with brief.connect() as connection:
+        assert connection.execute(text("SELECT 'shared'")).context.cache_hit.name == "CACHE_HIT"
+        assert connection.execute(text("PRAGMA foreign_keys")).scalar() == 1
+    brief.dispose()
+    assert lasting.pool.checkedin() == 1
+    lasting.dispose()
