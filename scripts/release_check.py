@@ -49,6 +49,7 @@ STAGES = {
     "package": f"make package docs && {PYTHON} -m mypy --platform darwin --cache-dir .mypy_cache/darwin",
     "omitted-quick": pytest_command("test", *OMITTED, "--variants=6"),
     "released": pytest_command("test-integration", "--full", RELEASED),
+    "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
     "combination": pytest_command(
         "test-integration", "--omitted", "--variants=3", f"--deselect={EARLIER_TABLES}", COMBINATION
     ),
@@ -60,7 +61,6 @@ STAGES = {
     "omitted-examples": pytest_command("examples JOBS=3", "--omitted", "--variants=1"),
     "libraries": "scripts/test-libraries",
     "versions": " && ".join(f"scripts/test-versions {name}" for name in ("oldest", "newest", "postgres")),
-    "plateau": pytest_command("soak", "tests/soak/test_plateau.py", '-k "reaches_a_plateau and redis"'),
     "search": "make soak MINUTES=10",
 }
 #: These mostly wait, so they run beside the stages that follow them.

@@ -1,18 +1,19 @@
 """The live memory of a process. Resident memory also includes what has been freed but not returned."""
 
 import ctypes
+import gc
+import json
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from support.waiting import eventually
+lazy from support.waiting import eventually
 
 _FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
-_COUNT_BLOCKS = """
-import gc, sys
-gc.collect()
-with open({answer!r}, "w") as answer:
-    answer.write(str(sys.getallocatedblocks()))
+_MEASURE = """
+import json, pathlib, runpy
+live = runpy.run_path({module!r})["measure_live_memory"]()
+pathlib.Path({answer!r}).write_text(json.dumps(live))
 """
 
 
@@ -28,11 +29,17 @@ def allocated_mib() -> float:
     return float(info.uordblks + info.hblkhd) / 2**20
 
 
-def count_live_blocks(pid: int) -> int:
-    """Make another Python process collect its garbage, and return how many blocks it then has."""
+def measure_live_memory() -> dict[str, float]:
+    """Collect this process's garbage, and return what remains. Small objects bypass malloc, and count as blocks."""
+    gc.collect()
+    return {"live MiB": allocated_mib(), "live blocks": sys.getallocatedblocks()}
+
+
+def measure_live_memory_of(pid: int) -> dict[str, float]:
+    """Run `measure_live_memory` in another Python process."""
     with TemporaryDirectory() as folder:
-        script, answer = Path(folder, "count.py"), Path(folder, "answer")
+        script, answer = Path(folder, "measure.py"), Path(folder, "answer")
         answer.touch()
-        script.write_text(_COUNT_BLOCKS.format(answer=str(answer)))
+        script.write_text(_MEASURE.format(module=__file__, answer=str(answer)))
         sys.remote_exec(pid, script)
-        return int(eventually(answer.read_text))
+        return json.loads(eventually(answer.read_text))
