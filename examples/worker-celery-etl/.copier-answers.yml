@@ -1,5 +1,5 @@
 # What this project was generated from; `celeriac new --update` reads it. Edits here are lost.
-_commit: "v0.8.0"
+_commit: "v0.9.0"
 _src_path: "celeriac"
 name: "worker-celery-etl"
 template: "etl"
@@ -14,7 +14,7 @@ _digests:
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
   "AGENTS.md": b8fae005f9fa727fe8f260252dca948bff0de815
-  "Dockerfile": e3718ab378ed0a34884559a6d645970dfbf5d43b
+  "Dockerfile": cee76224276ae43ac0b9d4008df0e8caf66fd3bf
   "Makefile": 5e72bf2b089eefd960f78ac038426f7271ebfe91
   "README.md": 6856e29688bb75103d1f2dadd95e1bf165832dd2
   "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a

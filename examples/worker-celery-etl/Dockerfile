@@ -7,7 +7,7 @@ RUN python -m venv /venv
 ENV PATH=/venv/bin:$PATH
 WORKDIR /app
 COPY wheels /tmp/wheels
-RUN pip install '/tmp/wheels/celeriac-0.8.0-py3-none-any.whl[flower,postgres,redis]'
+RUN pip install '/tmp/wheels/celeriac-0.9.0-py3-none-any.whl[flower,postgres,redis]'
 # Make every Python program prefer the servers in Compose's .env, also under `exec` and `run`.
 RUN echo 'import celeriac_probe.own_servers as servers; servers.use_own_servers()' \
     > "$(python -c 'import site; print(site.getsitepackages()[0])')/celeriac-servers.pth"
