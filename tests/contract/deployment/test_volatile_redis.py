@@ -11,6 +11,8 @@ from celeriac import Plan, create_app
 from celeriac.app.services.retention import chores_of
 from celeriac.coordination import ABSENT, open_coordination
 from celeriac.coordination.protocol import MARKER
+from celeriac.flow.context import FlowContext
+from celeriac.flow.start_holders import Death, find_dead_holders, renew_sign_of_life
 from servers.redis_server import running_redis
 
 DAY = timedelta(days=1)
@@ -53,6 +55,18 @@ def test_documents_and_events_outlast_eviction_until_their_deadline(server):
         store.delete_expired()
         assert store.document_keys("") == ["made permanent", "rewritten by an earlier release"]
         assert client.dbsize() == 2
+
+
+def test_worker_is_dead_only_after_its_deadline_whatever_is_evicted(server, tmp_path):
+    url, client = server
+    with closing(FlowContext(Plan(broker=url, folder=tmp_path))) as context:
+        renew_sign_of_life(context, "alive", timedelta(minutes=5))
+        renew_sign_of_life(context, "late", timedelta(seconds=-1))
+        context.store.delete_expired()
+        evict(client)
+        context.store.compare_and_swap(context.names.document_key("alive:old"), ABSENT, b"", DAY)
+        holders = [f"{name}:elsewhere:1" for name in ("alive", "late", "old")]
+        assert find_dead_holders(context, holders) == {"late:elsewhere:1": Death.SILENT}
 
 
 @pytest.mark.parametrize("ending", ["fired", "abandoned"])
