@@ -61,3 +61,23 @@ def test_an_extra_column_is_skipped_if_every_parameter_has_its_own(tmp_path, cap
     (numbered,) = read(tmp_path, "row,colour\n7,red\n", "calls.csv")
     assert numbered.call.kwargs == {"row": 7}
     assert '"colour" is not a parameter of the task, and is ignored' in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "content",
+    ['row,notes\n1,"urgent\n2,\n3,27"\n4,\n', 'notes;row\r\nnew;1\r\n";2\r\n\r\n";3\r\n'],
+    ids=["inches", "ditto marks"],
+)
+def test_stray_quotes_in_a_skipped_column_drop_no_call(tmp_path, content):
+    with pytest.raises(CeleriacError, match='"notes" spans lines that could be calls'):
+        read(tmp_path, content, "calls.csv")
+
+
+def test_stray_quotes_in_a_parameter_are_pointed_out(tmp_path, capsys):
+    assert len(read(tmp_path, 'notes,row\na,"urgent\nb,27"\nc,x\n', "calls.csv")) == 2
+    assert "line 2 is read as one call" in capsys.readouterr().err
+
+
+def test_note_of_several_lines_is_one_cell(tmp_path, capsys):
+    assert len(read(tmp_path, 'row,notes\n1,"ring first\nthen knock"\n2,\n', "calls.csv")) == 2
+    assert "spans lines" not in capsys.readouterr().err
