@@ -1,5 +1,6 @@
 """The live memory of a process. Resident memory also includes what has been freed but not returned."""
 
+import _sqlite3
 import ctypes
 import gc
 import json
@@ -29,10 +30,17 @@ def allocated_mib() -> float:
     return float(info.uordblks + info.hblkhd) / 2**20
 
 
+def sqlite_mib() -> float:
+    """Return the memory that SQLite is using. Most of it is in page caches, of up to 2 MiB for each connection."""
+    memory_used = ctypes.CDLL(_sqlite3.__file__).sqlite3_memory_used
+    memory_used.restype = ctypes.c_int64
+    return float(memory_used()) / 2**20
+
+
 def measure_live_memory() -> dict[str, float]:
     """Collect this process's garbage, and return what remains. Small objects bypass malloc, and count as blocks."""
     gc.collect()
-    return {"live MiB": allocated_mib(), "live blocks": sys.getallocatedblocks()}
+    return {"live MiB": allocated_mib() - sqlite_mib(), "live blocks": sys.getallocatedblocks()}
 
 
 def measure_live_memory_of(pid: int) -> dict[str, float]:
