@@ -12,7 +12,7 @@ from celery import signals
 from celery.app import trace
 
 from celeriac.fast_paths.source_digests import is_fast_path_enabled
-from celeriac.system.tracebacks import cache_by_locations, format_exception
+from celeriac.fast_paths.tracebacks import cache_by_locations, format_exception
 
 COPIED = {
     "celery.app.trace:TraceInfo.handle_retry": ("0b879ce53605",),

@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
+from celeriac.fast_paths.tracebacks import format_exception
 from celeriac.redaction import MAX_TEXT_CHARS, escape_control_characters, redacted, redacted_values, shortened
-from celeriac.system.tracebacks import format_exception
 
 _AT_MARGIN = re.compile(r"\n(?=\S)")
 

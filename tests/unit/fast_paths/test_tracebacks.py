@@ -4,7 +4,7 @@ import traceback
 
 import pytest
 
-from celeriac.system.tracebacks import format_exception
+from celeriac.fast_paths.tracebacks import format_exception
 
 
 def plain(number):
