@@ -45,3 +45,11 @@ def test_own_token_is_named_but_not_printed(project):
     assert token not in log
     with httpx.Client(follow_redirects=True, timeout=60) as client:
         assert client.get(link.replace("$CELERIAC_CONSOLE_TOKEN", token)).status_code == 200
+
+
+def test_console_with_users_prints_no_token(project):
+    port = free_port()
+    environ = {"CELERIAC_CONSOLE_TOKEN": "left-over", "CONSOLE_AUTH": "ann:a-long-password"}
+    shop = project(plan=PLAN.format(port=port) + 'auth = "${CONSOLE_AUTH}"\n', environ=environ)
+    log = shop.start_celeriac("console").wait_for_log("console: ")
+    assert re.findall(r"console: (\S+)", log) == [f"http://127.0.0.1:{port}"]
