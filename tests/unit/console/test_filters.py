@@ -85,7 +85,7 @@ def test_condition_without_an_entry_is_refused(kind, evaluate):
 def test_every_condition_of_a_pending_store_excludes_a_task():
     absent = {"ids": frozenset(), "task": "other", "sent_after": 9.0, "sent_before": 1.0, "spared": {"id"}}
     assert TaskFilter().matches("id", "task", 5.0)
-    for name in TaskFilter._fields:
+    for name in set(TaskFilter._fields) - {"assumed_sent"}:
         assert not TaskFilter(**{name: absent[name]}).matches("id", "task", 5.0)
 
 

@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from celery import Celery
 
 from applications.console import app_of, keep, letter, press
 
@@ -21,6 +22,20 @@ def test_purge_keeps_a_task_that_was_sent_after_its_page_was_shown(console):
     page = client.get("/queues").text
     time.sleep(0.01)  # A message has its time in milliseconds.
     app.send_task("shop.import_row", [{}], queue="low", task_id="later")
+    press(client, page, "Purge")
+    finish_operations(client)
+    assert [it["id"] for it in client.get("/tasks?state=ready", headers=JSON).json()["runs"]] == ["later"]
+
+
+def test_purge_removes_the_tasks_of_stock_celery_which_have_no_send_time(console, redis_server):
+    redis_server.flush()
+    client = console(broker=redis_server.url)
+    with Celery(broker=redis_server.url, set_as_current=False) as stock:
+        stock.send_task("shop.import_row", [{}], queue="low", task_id="stock")
+    page = client.get("/queues").text
+    assert "1 waiting task and any that stock Celery sends before you confirm will never run" in page
+    time.sleep(0.01)  # A message has its time in milliseconds.
+    app_of(client.plan).send_task("shop.import_row", [{}], queue="low", task_id="later")
     press(client, page, "Purge")
     finish_operations(client)
     assert [it["id"] for it in client.get("/tasks?state=ready", headers=JSON).json()["runs"]] == ["later"]

@@ -48,8 +48,8 @@ def purge(
     """Remove all tasks of a queue that no worker is holding, from every store, and record them as revoked.
 
     Messages that cannot be revoked are deleted from the broker without a result. SQS keeps its delayed tasks.
-    A task that owes a cleanup stays, and runs only that. So do those that were sent after `sent_before`, and messages
-    that are not tasks, unless the broker can only remove everything.
+    A task that owes a cleanup stays, and runs only that. Unless the broker can only remove everything, `sent_before`
+    keeps the tasks that have a later send time, and messages that are not tasks.
 
     Raises:
         BrokerError: If the queue does not exist or holds dead letters, or if the broker is unreachable.
@@ -57,7 +57,9 @@ def purge(
     """
     before = get_purgeable_queue_report(plan, app, queue)
     can_select = capabilities_of(plan.broker).withdraws
-    choice = TaskFilter(sent_before=sent_before if can_select else None)
+    choice = TaskFilter()
+    if can_select and sent_before is not None:
+        choice = TaskFilter(sent_before=sent_before, assumed_sent=0.0)
     with (
         audited_action(plan, "purge", f"queue {queue}") as entry,
         PendingTasks(System.loaded(plan, app)) as pending,
