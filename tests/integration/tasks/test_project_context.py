@@ -65,6 +65,26 @@ def test_a_task_whose_app_sends_it_to_another_broker_is_refused(project):
     assert refusal_by_check_and_worker(shop) == "PLAN-245"
 
 
+@pytest.mark.parametrize(
+    ("broker", "queue", "severity"),
+    [
+        ("redis://127.0.0.1:{port}/0", "default", "warning"),
+        ("redis://localhost:{port}", "default", "warning"),
+        ("redis://127.0.0.1:{port}/1", "default", "error"),
+        ("redis://127.0.0.1:{port}/0", "unread", "error"),
+    ],
+)
+def test_another_app_is_refused_only_if_its_calls_miss_the_pools(
+    project, redis_server, broker, queue, severity
+):
+    redis_server.flush()
+    other = OTHER_APP.replace("memory://", broker.format(port=redis_server.port))
+    plan = PLAN.replace("[celeriac]", f'[celeriac]\nbroker = "{redis_server.url}"')
+    shop = project(plan=plan, tasks=other + f'@other.task(queue="{queue}")\ndef add(): ...\n')
+
+    assert [each["severity"] for each in problems(shop) if each["code"] == "PLAN-245"] == [severity]
+
+
 def test_shared_task_is_refused_if_its_sender_never_loads_the_plan(project):
     shop = project()
     shop.write("web.py", "from shop_tasks import add\nadd.delay(1, 2)\n")

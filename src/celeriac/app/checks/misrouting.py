@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from celery import Celery, Task, bootsteps
 from celery.local import Proxy
@@ -14,6 +15,7 @@ from celeriac.errors import PlanError
 from celeriac.events import emit
 from celeriac.internals.celery import has_created_other_app
 from celeriac.plan import Plan
+from celeriac.plan.needs import is_loopback, parse_hosts_and_ports
 from celeriac.plan.report import raise_errors
 from celeriac.runtime import Runtime, find_runtime
 from celeriac.units import format_names
@@ -86,17 +88,32 @@ def _find_tasks_of_second_app(app: Celery, plan: Plan) -> Iterator[PlanError]:
 
 def _sends_past_pools(other: Celery, app: Celery, plan: Plan) -> bool:
     """Return whether the plan imports a task of another app for its pools, whose calls none of them would receive."""
-    is_for_pools = any(
-        task.app is other and task.name in app.tasks
+    tasks = [
+        task
         for name in plan.imports
         for task in _tasks_in_module(name)
-    )
-    if not is_for_pools:
+        if task.app is other and task.name in app.tasks
+    ]
+    if not tasks:
         return False
-    if other.conf.broker_url != app.conf.broker_url:
+    if _broker_address_of(other) != _broker_address_of(app):
         return True
+    if other.conf.task_routes:
+        return False
     consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
-    return not other.conf.task_routes and other.conf.task_default_queue not in consumed
+    queues = {getattr(task, "queue", None) or other.conf.task_default_queue for task in tasks}
+    return not queues <= consumed
+
+
+def _broker_address_of(app: Celery) -> object:
+    """Return a value that is equal for the usual spellings of one broker's URL, whatever their users and options."""
+    url = str(app.conf.broker_url or "amqp://localhost")
+    try:
+        servers = {("" if is_loopback(host) else host, port) for host, port in parse_hosts_and_ports(url)}
+    except ValueError:
+        return url
+    # Redis uses database 0 unless the URL names one.
+    return servers, unquote(urlsplit(url).path).strip("/") or "0"
 
 
 def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
