@@ -12,7 +12,7 @@ lazy import fcntl
 def reopen_readable_files(files: Iterable[io.FileIO], kept: Collection[int]) -> None:
     """Give this process a position of its own in each file that it can read, unless the descriptor is `kept`.
 
-    A file that is only written keeps the shared position, so that no process overwrites the output of another.
+    A file that is written at its position keeps the shared one, so that no process overwrites the output of another.
     """
     # Under a redirection, a standard stream and its copies are files.
     standard = set(map(_identity_of, range(3)))
@@ -23,10 +23,15 @@ def reopen_readable_files(files: Iterable[io.FileIO], kept: Collection[int]) -> 
             if (
                 is_regular
                 and file.readable()
+                and not _is_written_at_position(file)
                 and descriptor not in kept
                 and _identity_of(descriptor) not in standard
             ):
                 _reopen(file)
+
+
+def _is_written_at_position(file: io.FileIO) -> bool:
+    return file.writable() and not fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND
 
 
 def _reopen(file: io.FileIO) -> None:

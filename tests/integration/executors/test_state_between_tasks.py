@@ -77,11 +77,13 @@ import celeriac
 rows = open("rows.txt", "rb", buffering=0)
 rows.read(1)
 output = open("output.txt", "wb", buffering=0)
+report = open("report.txt", "w+b", buffering=0)
 echo = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
 
 @celeriac.task
 def read(slots):
     row = rows.read(3)
+    report.write(row)
     output.write(row)
     while os.path.getsize("output.txt") < 3 * slots:
         time.sleep(0.01)
@@ -149,6 +151,7 @@ def test_slots_share_no_reading_position_and_no_pipe(project, executor, slots, r
 
     assert json.loads(done.stdout or "null") == [["ann", reply]] * slots, done.stderr
     assert (shop.folder / "output.txt").read_text() == "ann" * slots
+    assert (shop.folder / "report.txt").read_text() == "ann" * slots
     assert "PLAN-941" in worker.log
 
 
