@@ -62,7 +62,7 @@ def _inside_autoretry(task: BoundTask, function: Callable[..., object]) -> Calla
             returned = function(*args, **kwargs)
             if type(returned) is CoroutineType:
                 return complete_task_coroutine(task, function, returned)
-        except getattr(task, "autoretry_for", ()):
+        except tuple(getattr(task, "autoretry_for", ())):
             restore_arguments(task)
             raise
         return returned

@@ -50,7 +50,7 @@ def test_nothing_follows_a_retry_or_a_replacement_that_the_task_has_caught(make_
 
 @BASES
 @pytest.mark.parametrize("way", ["apply_async", "apply"])
-@pytest.mark.parametrize("kind", ["policy", "autoretry_for"])
+@pytest.mark.parametrize("kind", ["policy", tuple, list])
 def test_an_automatic_retry_gets_the_arguments_that_were_sent(make_shop, base, way, kind):
     shop = make_shop(tasks={"clean": AT_ONCE if kind == "policy" else None})
 
@@ -59,7 +59,7 @@ def test_an_automatic_retry_gets_the_arguments_that_were_sent(make_shop, base, w
         if len(shop.ran) < 3:
             raise ConnectionError
 
-    retries = {} if kind == "policy" else {"autoretry_for": (ConnectionError,), "default_retry_delay": 0}
+    retries = {} if kind == "policy" else {"autoretry_for": kind([ConnectionError]), "default_retry_delay": 0}
     task = shop.task(clean, **base, **retries)
     shop.work()
     getattr(task, way)((["ann", "bob"], {"dry_run": True}))
@@ -161,6 +161,31 @@ def test_a_retry_that_expires_at_a_time_of_its_own_is_a_failure(make_shop):
     result = shop.task(ship, bind=True).apply_async(link_error=shop.b.si("refund"))
     assert shop.work() == ["refund"]
     assert (result.state, shop.take_dead_letters()) == ("FAILURE", {result.id: "failed"})
+
+
+@pytest.mark.parametrize("form", ["step", "body", "callback", "errback", "replacement"])
+def test_the_retry_of_a_later_part_keeps_its_own_expiry_time(make_shop, form):
+    shop = make_shop()
+    shop.app.set_current()
+
+    def ship(self):
+        shop.ran.append(f"retries: {self.request.retries}")
+        self.retry(countdown=0, expires=-1)
+
+    part = shop.task(ship, bind=True).si()
+
+    def delegate(self):
+        return self.replace(part)
+
+    workflows = {
+        "step": lambda: shop.a.si("first") | part,
+        "body": lambda: chord([shop.a.si("first")], part),
+        "callback": lambda: shop.a.si("first").set(link=part),
+        "errback": lambda: shop.a.si("first", "k", True).on_error(part),
+        "replacement": lambda: shop.task(delegate, bind=True).si(),
+    }
+    workflows[form]().delay()
+    assert shop.work()[-1] == "retries: 0"
 
 
 @pytest.mark.parametrize(("deliveries", "ran"), [(0, []), (1, ["late"])], ids=["new", "crashed"])
