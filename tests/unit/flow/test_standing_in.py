@@ -115,6 +115,30 @@ def test_call_gets_a_result_although_the_equal_one_stores_none(open_site: OpenSi
     assert site.finish([site.echo.delay(1)]) == [1]
 
 
+@pytest.mark.parametrize("is_first", [True, False], ids=["first", "second"])
+@pytest.mark.parametrize(
+    "policy", [Policy(unique=Unique()), Policy(debounce=Debounce(quiet=timedelta(minutes=1)))]
+)
+def test_call_that_asks_for_its_result_gets_it_although_its_task_stores_none(
+    open_site: OpenSite, skip_minutes: SkipMinutes, policy: Policy, is_first: bool
+) -> None:
+    site = open_site(policy)
+    site.echo.ignore_result = True
+    if not is_first:
+        site.echo.delay(1)
+    asking = site.echo.apply_async([1], ignore_result=False)
+    site.echo.delay(1)
+    skip_minutes(site.shop, 2)
+    assert site.finish([asking]) == [1]
+
+
+def test_merged_call_stores_the_result_that_it_asks_for(open_site: OpenSite) -> None:
+    site = open_site(HOURLY)
+    site.echo.ignore_result = True
+    assert site.finish([site.send("stock", 1), site.send("stock", 1)]) == [1, 1]
+    assert site.shop.ran == [1]
+
+
 @pytest.mark.parametrize("on_conflict", ["replace", "again"])
 def test_newer_call_does_not_make_an_older_one_expire(
     open_site: OpenSite, skip_minutes: SkipMinutes, on_conflict: str
