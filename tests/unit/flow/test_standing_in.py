@@ -117,7 +117,7 @@ def test_call_gets_a_result_although_the_equal_one_stores_none(open_site: OpenSi
 
 @pytest.mark.parametrize("is_first", [True, False], ids=["first", "second"])
 @pytest.mark.parametrize(
-    "policy", [Policy(unique=Unique()), Policy(debounce=Debounce(quiet=timedelta(minutes=1)))]
+    "policy", [Policy(unique=Unique()), Policy(debounce=Debounce(quiet=timedelta(minutes=1), key="*"))]
 )
 def test_call_that_asks_for_its_result_gets_it_although_its_task_stores_none(
     open_site: OpenSite, skip_minutes: SkipMinutes, policy: Policy, is_first: bool
