@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import celery
 import pytest
+from kombu.utils import json
 
 from celeriac import Batch, Policy, Retry
 
@@ -41,6 +42,43 @@ def test_a_retry_gets_the_arguments_that_the_task_passes_or_assigns(make_shop, w
 
     getattr(shop.task(clean, bind=True), way)((["ann", "bob"],), {"first": 1, "attempt": 0})
     assert shop.work() == [("bob", 0), ("ann", 1)]
+
+
+@WAYS
+def test_a_retry_gets_an_argument_that_the_task_has_assigned_to_another_parameter(make_shop, way):
+    shop = make_shop()
+
+    def fetch(self, hosts, fallback):
+        shop.ran.append(hosts[0])
+        if not self.request.retries:
+            self.request.kwargs["hosts"] = fallback
+            self.retry(countdown=0)
+
+    getattr(shop.task(fetch, bind=True), way)((), {"hosts": ["main"], "fallback": ["spare"]})
+    assert shop.work() == ["main", "spare"]
+
+
+def test_a_call_is_retried_while_the_applications_decoder_fails(make_shop, monkeypatch):
+    shop = make_shop()
+    outage = []
+
+    def load_order(number):
+        if outage:
+            outage.clear()
+            raise ConnectionError
+        return number
+
+    monkeypatch.setitem(json._decoders, "order", load_order)
+
+    def ship(self, order):
+        shop.ran.append(order)
+        if not self.request.retries:
+            outage.append("database")
+            self.retry(countdown=0)
+
+    shop.task(ship, bind=True).delay({"__type__": "order", "__value__": 7})
+    assert shop.work() == [7, 7]
+    assert not outage
 
 
 def test_a_maps_item_is_retried_as_it_was_sent(make_shop):
