@@ -17,17 +17,31 @@ from celeriac.system.threads import is_main_thread
 type Restore = Callable[[], None]
 
 
+def _has_process_to_itself() -> bool:
+    return SLOT.is_pool_process and is_main_thread()
+
+
 def _save_decimal_context() -> Restore:
+    # A module may hold this object, and change it during the run.
     context = decimal.getcontext()
-    decimal.setcontext(context.copy())
+    saved = context.copy()
+    if not _has_process_to_itself():
+        decimal.setcontext(context.copy())  # Concurrent tasks may have inherited the same one.
     modules = len(sys.modules)
 
     def restore() -> None:
-        is_changed = len(sys.modules) > modules and _settings_of(decimal.getcontext()) != _settings_of(
-            context
-        )
-        if not (is_changed and _may_come_from_import(modules, "getcontext", "setcontext")):
-            decimal.setcontext(context)
+        is_changed = len(sys.modules) > modules and _settings_of(decimal.getcontext()) != _settings_of(saved)
+        if is_changed and _may_come_from_import(modules, "getcontext", "setcontext"):
+            return
+        context.prec = saved.prec
+        context.rounding = saved.rounding
+        context.Emin = saved.Emin
+        context.Emax = saved.Emax
+        context.capitals = saved.capitals
+        context.clamp = saved.clamp
+        context.traps = saved.traps
+        context.flags = saved.flags
+        decimal.setcontext(context)
 
     return restore
 
@@ -65,7 +79,7 @@ _umask = [0o077]
 def save_ambient_state() -> list[Restore]:
     """Return the functions that undo a run's changes. A process's state counts only if the task has it to itself."""
     saved = [save() for save in THREAD_STATE]
-    if SLOT.is_pool_process and is_main_thread():
+    if _has_process_to_itself():
         saved += (_save_directory(), _save_umask(), _save_locale(), _save_environment())
     return saved
 

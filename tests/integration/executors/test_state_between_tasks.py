@@ -69,6 +69,19 @@ os.umask(0o027)
 def describe():
     return [decimal.getcontext().rounding, os.umask(0o027)]
 """
+HELD_CONTEXT_TASKS = """\
+import decimal
+import celeriac
+
+CONTEXT = decimal.getcontext()
+
+@celeriac.task
+def price(rounds_up):
+    if rounds_up:
+        CONTEXT.rounding = decimal.ROUND_HALF_UP
+    return str(decimal.Decimal("2.665").quantize(decimal.Decimal("0.01")))
+"""
+PRICE_THRICE = "from shop_tasks import price; print(*(price.delay(up).get(60) for up in (True, False, True)))"
 DESCRIBE_TWICE = "from shop_tasks import describe; print([describe.delay().get(60) for _ in range(2)])"
 SHARING_TASKS = """\
 import os, subprocess, time
@@ -138,6 +151,15 @@ def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
     )
 
 
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "solo"])
+def test_a_decimal_context_that_a_module_holds_changes_only_the_running_task(project, executor):
+    shop = project(plan=PLAN.format(slots=1, executor=executor), tasks=HELD_CONTEXT_TASKS)
+    shop.start_celeriac("worker", "web").wait_for_log("ready.")
+
+    assert shop.run(sys.executable, "-c", PRICE_THRICE).stdout.split() == ["2.67", "2.66", "2.67"]
+
+
 @pytest.mark.full
 @forking_executors
 @pytest.mark.parametrize(("slots", "reply"), [(1, "ann"), (2, "no pipe")])
@@ -164,3 +186,14 @@ def test_djangos_language_and_time_zone_end_with_their_task(project):
     calls = "from shop.tasks import *\nanswer = [task.delay().get(60) for task in (describe, mail, describe)]"
 
     assert site.ask(calls) == [["en-us", "America/Chicago"], None, ["en-us", "America/Chicago"]]
+
+
+@pytest.mark.full
+def test_a_task_runs_in_a_site_without_a_time_zone(project):
+    site = django_site.DjangoSite(project(plan=django_site.PLAN), "USE_TZ = False\nTIME_ZONE = None\n")
+    site.project.write(
+        "shop/tasks.py", django_site.TASKS + "import celeriac\n@celeriac.task\ndef one(): return 1\n"
+    )
+    site.project.start(sys.executable, "manage.py", "celeriac", "worker", "web").wait_for_log("ready.")
+
+    assert site.ask("from shop.tasks import one\nanswer = one.delay().get(60)") == 1

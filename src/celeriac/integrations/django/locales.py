@@ -11,10 +11,11 @@ def save_language_and_time_zone() -> Callable[[], None]:
     if not settings.configured:
         return lambda: None
     language = translation.get_language()
-    zone = timezone.get_current_timezone()
+    # Without this setting, Django uses the system's zone, and cannot tell which one is active.
+    zone = timezone.get_current_timezone() if settings.TIME_ZONE else None
 
     def restore() -> None:
-        if timezone.get_current_timezone() is not zone:
+        if zone is not None and timezone.get_current_timezone() is not zone:
             timezone.activate(zone)
         if translation.get_language() == language:
             return
