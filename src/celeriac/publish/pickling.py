@@ -81,7 +81,8 @@ def require_intact_keys(app: Celery, name: str, body: _Body, headers: Mapping[st
 
 
 def _find_lost_keys(task: Any, call: _Call) -> list[object]:
-    if validates_with_pydantic(task):
+    # The wrapper of `pydantic.validate_call` has this attribute.
+    if validates_with_pydantic(task) or hasattr(task.run, "raw_function"):
         return []
     args = list(call.args)
     if getattr(task, "policy", None) is not None and task.policy.batch is not None:

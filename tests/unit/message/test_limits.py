@@ -26,6 +26,15 @@ class Unreadable(list):
         raise AssertionError("its members were read")
 
 
+def test_a_dictionary_whose_keys_are_its_attributes_is_measured():
+    class Attributes(dict):
+        def __init__(self, **fields):
+            super().__init__(fields)
+            self.__dict__ = self
+
+    assert require_within_limits(Attributes(values={1: 2}), "it") == {str, int}
+
+
 def test_the_limits_are_inclusive():
     require_within_limits(nested(MAX_DEPTH), "it")
     require_within_limits(["abc", 1], "it", 5)

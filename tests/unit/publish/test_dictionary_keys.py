@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pydantic
 import pytest
 from celery import Celery, chord, group
 
@@ -60,6 +61,16 @@ def test_an_annotation_restores_the_key(shop):
     results = [shop.typed.delay(7, RATES), (shop.task(choose).s() | shop.typed.s(RATES)).delay()]
     shop.work(results[1].ready)
     assert [result.get(20) for result in results] == [20, 20]
+
+
+def test_a_function_that_pydantic_validates_restores_the_key(shop):
+    @pydantic.validate_call
+    def validated(rates: dict[int, int]) -> int:
+        return rates[7]
+
+    result = shop.task(validated).delay(RATES)
+    shop.work(result.ready)
+    assert result.get(20) == 20
 
 
 def test_a_result_that_a_workflow_passes_on_is_not_refused(shop):
