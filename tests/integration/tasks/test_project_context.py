@@ -119,6 +119,20 @@ def test_shared_task_is_not_refused_if_workers_send_it(project):
     assert (problem["code"], problem["severity"]) == ("PLAN-413", "warning")
 
 
+def test_shared_task_is_not_refused_for_the_sender_of_another_task(project):
+    shop = project(tasks=ONLY_FOR_WORKERS)
+    shop.write("web.py", "from shop_tasks import upload\nupload.delay()\n")
+
+    assert [(each["code"], each["severity"]) for each in problems(shop)] == [("PLAN-413", "warning")]
+
+
+def test_shared_task_is_accepted_if_a_module_outside_a_package_creates_the_app(project):
+    shop = project(environ={"CELERY_BROKER_URL": "sqlite:///broker.db"})
+    shop.write("api/main.py", CREATE_APP + "from shop_tasks import add\nadd.delay(1, 2)\n")
+
+    assert problems(shop) == []
+
+
 CLASSES = """
 class Notify(app.Task):
     name = "notify"
@@ -191,6 +205,27 @@ def test_two_task_classes_with_one_name_are_refused(project, second):
     (problem,) = problems(with_named_app(project, f"{CLASSES}app.register_task({second})"))
 
     assert (problem["code"], problem["severity"]) == ("PLAN-945", "error")
+
+
+CLASS_FACTORY = """
+def define(table):
+    class Export(app.Task):
+        name = "export"
+        source = table
+
+        def run(self): ...
+
+    app.register_task(Export)
+
+define("users")
+"""
+
+
+@pytest.mark.parametrize(("table", "codes"), [("orders", ["PLAN-945"]), ("users", [])])
+def test_classes_from_one_factory_are_compared_by_their_attributes(project, table, codes):
+    found = problems(with_named_app(project, f'{CLASS_FACTORY}define("{table}")'))
+
+    assert [each["code"] for each in found] == codes
 
 
 def test_a_task_class_that_workers_would_not_know_is_refused(project):

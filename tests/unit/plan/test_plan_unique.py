@@ -80,6 +80,8 @@ def test_list_of_one_argument_stays_a_list(tmp_path):
         ({"every": timedelta(minutes=1)}, None, True),
         ({"cron": "*/2 * * * *"}, None, True),
         ({"every": timedelta(minutes=1)}, timedelta(minutes=5), False),
+        ({"every": timedelta(minutes=1), "overlap": "skip"}, None, False),
+        ({"every": timedelta(minutes=1), "overlap": "queue"}, None, False),
         ({"every": timedelta(minutes=3)}, None, False),
         ({"cron": "* 9-17 * * *"}, None, False),
         ({"cron": "* * * * mon"}, None, False),

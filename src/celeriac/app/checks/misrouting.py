@@ -146,7 +146,7 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
     in_workers = b"\n".join(source for path, source in sources.items() if path.absolute() in loaded)
     others = {path: source for path, source in sources.items() if path.absolute() not in loaded}
     needs_sender = not all(_is_sent_by_workers(task, in_workers) for _, task in shared)
-    is_lost = not is_read and ((finds_broker and needs_sender) or _has_sender(others, modules))
+    is_lost = not is_read and ((finds_broker and needs_sender) or _has_sender(others, shared))
     return [
         PlanError(
             "PLAN-413",
@@ -161,7 +161,9 @@ def check_tasks_without_app(app: Celery, plan: Plan) -> list[PlanError]:
 
 def _read_project_modules(folder: Path) -> Iterator[tuple[Path, bytes]]:
     """Yield the source of each of the project's modules, such as its web application, without its tests."""
-    paths = list(folder.glob("*.py"))
+    paths = [
+        path for path in (*folder.glob("*.py"), *folder.glob("[!.]*/*.py")) if path.parent != folder / "tests"
+    ]
     for marker in (*folder.glob("*/__init__.py"), *folder.glob("src/*/__init__.py")):
         if marker.parent.name != "tests":
             paths += marker.parent.rglob("*.py")
@@ -183,12 +185,14 @@ def _is_sent_by_workers(task: Task, source: bytes) -> bool:
     return bool(re.search(rf"\b{re.escape(task.__name__)}\.\w+\(".encode(), source))
 
 
-def _has_sender(sources: Mapping[Path, bytes], task_modules: Sequence[str]) -> bool:
-    """Return whether one of these modules, other than a test, imports tasks and sends a call."""
-    names = "|".join(re.escape(module.rpartition(".")[2]) for module in task_modules)
-    imports_tasks = re.compile(rf"^\s*(?:from|import) .*\b(?:{names})\b".encode(), re.MULTILINE)
+def _has_sender(sources: Mapping[Path, bytes], tasks: Sequence[tuple[str, Task]]) -> bool:
+    """Return whether a module, other than a test, imports one of these modules, names its task and sends a call."""
+    modules = "|".join(re.escape(module.rpartition(".")[2]) for module, _ in tasks)
+    imports_tasks = re.compile(rf"^\s*(?:from|import) .*\b(?:{modules})\b".encode(), re.MULTILINE)
+    names = "|".join(re.escape(task.__name__) for _, task in tasks)
+    names_task = re.compile(rf"\b(?:{names})\b".encode())
     return any(
-        _SENDS.search(source) and imports_tasks.search(source)
+        _SENDS.search(source) and imports_tasks.search(source) and names_task.search(source)
         for path, source in sources.items()
         if not path.name.startswith("test")
     )

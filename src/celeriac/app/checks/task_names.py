@@ -34,11 +34,17 @@ def _are_different(earlier: object, later: object) -> bool:
         return _describe(earlier) != _describe(later)
     if type(earlier) in type(later).__mro__[1:]:
         return False  # A subclass replaces its base.
-    # Only the registered instance has been given its policy's attributes.
-    first, second = _plain_attributes(earlier), _plain_attributes(later)
-    if any(first[name] != second[name] for name in first.keys() & second.keys()):
+    if _have_different_attributes(earlier, later) or _have_different_attributes(type(earlier), type(later)):
         return True
     return _describe_class(type(earlier)) != _describe_class(type(later))
+
+
+def _have_different_attributes(earlier: object, later: object) -> bool:
+    first = _plain_attributes(earlier)
+    second = _plain_attributes(later)
+    # Only the registered instance has been given its policy's attributes, and a module can have two names.
+    shared = (first.keys() & second.keys()) - {"__module__"}
+    return any(first[name] != second[name] for name in shared)
 
 
 def _describe_class(kind: type[Task]) -> object:
