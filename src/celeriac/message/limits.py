@@ -61,7 +61,8 @@ def require_within_limits(value: object, what: str, max_bytes: int | None = MAX_
             members = container
             if isinstance(container, _MAPPINGS):
                 key_types.update(map(type, container))
-                members = type(container).values(container)  # Its keys may also be its attributes.
+                # Its keys may also be its attributes, and hide the method.
+                members = type(container).values(container)  # type: ignore[arg-type]
             for member in members:
                 kind = type(member)
                 if kind in _UNSIZED:
