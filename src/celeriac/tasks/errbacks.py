@@ -38,6 +38,7 @@ from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
 from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
 from celeriac.system.retry_queue import RetryQueue
+from celeriac.tasks.forwarding import direct_route
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 lazy from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
 lazy from celeriac.tasks.unsent_errbacks import publish_unsent_errback
@@ -162,7 +163,7 @@ class _Sending:
     def _send(self) -> AsyncResult:
         errback = self._errback
         if _is_function_call(self._app, errback) and not _has_worker(self._app, errback):
-            self._options["queue"] = _own_queue(self._app, self._request)
+            self._options |= direct_route(_own_queue(self._app, self._request))
             fix = "route it to a queue that a pool of the plan consumes"
             called_as = "an errback whose queue has no worker"
             warn_of_unapplied_policy(cast("BoundTask", errback.type), ["queue"], called_as=called_as, fix=fix)
