@@ -25,16 +25,16 @@ class SiteDatabase(NamedTuple):
         return is_same_host and broker.options.get("dbname") == self.name
 
 
-_databases: dict[Path, SiteDatabase] = {}
+_databases: dict[tuple[Path, str], SiteDatabase] = {}
 
 
-def register_django_site(folder: Path, database: SiteDatabase) -> None:
-    """Give the plans in a folder the site's outbox, unless they have another."""
-    _databases[folder.resolve()] = database
+def register_django_site(folder: Path, plan_name: str, database: SiteDatabase) -> None:
+    """Give a plan the site's outbox. Another plan must not share it, because each relay publishes every row."""
+    _databases[folder.resolve(), plan_name] = database
 
 
-def find_site_database(folder: Path) -> SiteDatabase | None:
-    """Return the database of the Django site whose plans are in a folder."""
+def find_site_database(folder: Path, plan_name: str) -> SiteDatabase | None:
+    """Return the database of the Django site that has this plan."""
     if not _databases:
         return None
-    return _databases.get(folder) or _databases.get(folder.resolve())
+    return _databases.get((folder, plan_name)) or _databases.get((folder.resolve(), plan_name))

@@ -210,11 +210,64 @@ for outcome, block in (("aborted", nullcontext()), ("recovered", transaction.ato
         fail(block)
         pay.apply_async(["ann"], task_id=f"after, {outcome}")
 """
+SECOND_APP = """
+import celeriac
+from django.db import connection, transaction
+from shop.tasks import pay
+
+site = pay.app
+billing = celeriac.create_app("billing.toml")
+site.set_current()
+with transaction.atomic(), connection.cursor() as cursor:
+    billing.send_task("billing.charge")
+    pay.delay("ann")
+    answer = cursor.execute("SELECT task FROM celeriac_outbox WHERE task IS NOT NULL").fetchall()
+with billing.connection_for_read() as broker:
+    answer.append(broker.SimpleQueue("default").get(timeout=60).headers["task"])
+"""
+WITH_A_LOCK = """
+from celery import current_app as app, signals
+from celery.contrib.django.task import DjangoTask
+from django.db import transaction
+
+locks = set()
+
+class Singleton(DjangoTask):
+    __module__ = "celery_singleton.singleton"
+
+    def apply_async(self, args, *more, **options):
+        if args not in locks:
+            locks.add(args)
+            return super().apply_async(args, *more, **options)
+
+@app.task(name="shop.sync", base=Singleton)
+def sync(name): ...
+
+answer = []
+signals.after_task_publish.connect(lambda **_: answer.append(outcome), weak=False)
+for outcome in ("rolled back", "committed"):
+    with transaction.atomic():
+        sync.delay_on_commit("ann")
+        transaction.set_rollback(outcome == "rolled back")
+"""
+ROLLED_BACK = """
+from celery import signals
+from django.db import transaction
+from shop.tasks import pay
+
+answer = []
+signals.after_task_publish.connect(lambda body, **_: answer.extend(body[0]), weak=False)
+for outcome in ("rolled back", "committed"):
+    with transaction.atomic():
+        pay.delay_on_commit(outcome)
+        transaction.set_rollback(outcome == "rolled back")
+"""
 OWN_APP = """
 from celery import Celery
 
 app = Celery("site")
 app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
 """
 
 
@@ -310,3 +363,28 @@ def test_an_adopted_app_keeps_celerys_delay_until_its_plan_opts_in(project, send
     site.migrate()
 
     assert site.ask(IN_THE_TRANSACTION) == [joins, True, False]
+
+
+@pytest.mark.full
+def test_a_second_app_does_not_write_to_the_sites_outbox(project):
+    site = open_site(project, is_migrated=True)
+    plan = '[celeriac]\nname = "billing"\nbroker = "sqlite:///billing.db"\n[queues.default]\n'
+    site.project.write("billing.toml", plan)
+
+    assert site.ask(SECOND_APP) == [["shop.pay"], "billing.charge"]
+
+
+@pytest.mark.full
+def test_a_rolled_back_call_leaves_no_lock_of_a_library(project):
+    assert open_site(project, is_migrated=True).ask(WITH_A_LOCK) == ["committed"]
+
+
+@pytest.mark.full
+def test_an_app_with_its_own_amqp_class_sends_only_after_the_commit(project):
+    site = DjangoSite(project(plan=PLAN))
+    own_class = "from celery.app.amqp import AMQP\nclass Own(AMQP): ...\n"
+    site.project.write("site_of_test/celery.py", own_class + OWN_APP.replace('"site"', '"site", amqp=Own'))
+    site.project.write("site_of_test/__init__.py", "from .celery import app\n")
+    site.migrate()
+
+    assert site.ask(ROLLED_BACK) == ["committed"]

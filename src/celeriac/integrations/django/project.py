@@ -74,7 +74,7 @@ def _offer_outbox(plan: Plan) -> None:
     connection = connections["default"]
     if connection.vendor in ("postgresql", "sqlite"):
         host, name = (str(connection.settings_dict[key]) for key in ("HOST", "NAME"))
-        register_django_site(plan.folder, SiteDatabase(host, name))
+        register_django_site(plan.folder, plan.name, SiteDatabase(host, name))
 
 
 def _existing_celery_app() -> Celery | None:
