@@ -1,12 +1,17 @@
 """Gives each test its own services and data."""
 
+import random
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from app.core.settings import Settings, settings
 from services.running import running
+
+#: These are below the ports of outgoing connections, one of which could otherwise take a service's before it starts.
+PORTS = iter(random.sample(range(30_000, 32_000), 2_000))
 
 
 @pytest.fixture(autouse=True)
@@ -29,6 +34,8 @@ def services(where: Settings) -> Iterator[Settings]:
 
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    for port in PORTS:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise OSError("no port is free")
