@@ -38,9 +38,9 @@ from celeriac.runtime import runtime_of
 from celeriac.security import message_guard_of
 from celeriac.security.hiding import USED_KEYS, hide_error, is_encrypted_request
 from celeriac.system.retry_queue import RetryQueue
-from celeriac.tasks.forwarding import direct_route
 from celeriac.tasks.unapplied import warn_of_unapplied_policy
 lazy from celeriac.tasks.failed_handlers import FAILED_SUFFIX, encode_call
+lazy from celeriac.tasks.forwarding import direct_route
 lazy from celeriac.tasks.unsent_errbacks import publish_unsent_errback
 
 __dir__ = loaded_names(globals())
