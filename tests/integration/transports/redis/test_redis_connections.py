@@ -477,7 +477,12 @@ def test_remote_control_works_at_the_first_try_after_idle_connections_are_closed
                 app.control.inspect(timeout=60, limit=1).active,
                 lambda: app.control.ping(timeout=60, limit=1),
             ):
-                own = {str(connection.laddr.port) for connection in psutil.Process().net_connections()}
+                # A connection to another server can have the same local port as one of the worker's.
+                own = {
+                    str(connection.laddr.port)
+                    for connection in psutil.Process().net_connections()
+                    if connection.raddr and connection.raddr.port == server.port
+                }
                 clients = [
                     each["id"] for each in admin.client_list() if each["addr"].rpartition(":")[2] in own
                 ]
