@@ -25,16 +25,30 @@ class SiteDatabase(NamedTuple):
         return is_same_host and broker.options.get("dbname") == self.name
 
 
-_databases: dict[tuple[Path, str], SiteDatabase] = {}
+class PlanIdentity(NamedTuple):
+    """What tells the plans of one process apart."""
+
+    folder: Path
+    file_name: str | None
+    name: str
+
+    def resolve(self) -> PlanIdentity:
+        """Return the identity without symbolic links in its folder."""
+        return self._replace(folder=self.folder.resolve())
 
 
-def register_django_site(folder: Path, plan_name: str, database: SiteDatabase) -> None:
+_databases: dict[PlanIdentity, SiteDatabase] = {}
+
+
+def register_django_site(plan: PlanIdentity, database: SiteDatabase) -> None:
     """Give a plan the site's outbox. Another plan must not share it, because each relay publishes every row."""
-    _databases[folder.resolve(), plan_name] = database
+    # A deploy may point a link at another folder while this process is running.
+    _databases[plan] = database
+    _databases[plan.resolve()] = database
 
 
-def find_site_database(folder: Path, plan_name: str) -> SiteDatabase | None:
+def find_site_database(plan: PlanIdentity) -> SiteDatabase | None:
     """Return the database of the Django site that has this plan."""
     if not _databases:
         return None
-    return _databases.get((folder, plan_name)) or _databases.get((folder.resolve(), plan_name))
+    return _databases.get(plan) or _databases.get(plan.resolve())

@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from applications.django_site import PLAN, TASKS, DjangoSite
+from celeriac.plan import read_plan
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.sampled(one_in=4)]
 
@@ -226,7 +227,7 @@ with billing.connection_for_read() as broker:
     answer.append(broker.SimpleQueue("default").get(timeout=60).headers["task"])
 """
 WITH_A_LOCK = """
-from celery import current_app as app, signals
+from celery import current_app as app
 from celery.contrib.django.task import DjangoTask
 from django.db import transaction
 
@@ -243,12 +244,14 @@ class Singleton(DjangoTask):
 @app.task(name="shop.sync", base=Singleton)
 def sync(name): ...
 
-answer = []
-signals.after_task_publish.connect(lambda **_: answer.append(outcome), weak=False)
-for outcome in ("rolled back", "committed"):
+for is_rolled_back in (True, False):
     with transaction.atomic():
         sync.delay_on_commit("ann")
-        transaction.set_rollback(outcome == "rolled back")
+        sync.delay("bob")
+        transaction.set_rollback(is_rolled_back)
+with app.connection_for_read() as broker:
+    queue = broker.SimpleQueue("default")
+    answer = [queue.get(timeout=30).payload[0][0] for _ in locks]
 """
 ROLLED_BACK = """
 from celery import signals
@@ -366,17 +369,20 @@ def test_an_adopted_app_keeps_celerys_delay_until_its_plan_opts_in(project, send
 
 
 @pytest.mark.full
-def test_a_second_app_does_not_write_to_the_sites_outbox(project):
+@pytest.mark.parametrize("has_same_name", [False, True], ids=["another name", "the same name"])
+def test_a_second_app_does_not_write_to_the_sites_outbox(project, has_same_name):
     site = open_site(project, is_migrated=True)
-    plan = '[celeriac]\nname = "billing"\nbroker = "sqlite:///billing.db"\n[queues.default]\n'
+    name = read_plan(site.folder).name if has_same_name else "billing"
+    plan = f'[celeriac]\nname = "{name}"\nbroker = "sqlite:///billing.db"\n[queues.default]\n'
     site.project.write("billing.toml", plan)
 
     assert site.ask(SECOND_APP) == [["shop.pay"], "billing.charge"]
 
 
 @pytest.mark.full
-def test_a_rolled_back_call_leaves_no_lock_of_a_library(project):
-    assert open_site(project, is_migrated=True).ask(WITH_A_LOCK) == ["committed"]
+@pytest.mark.parametrize("is_migrated", [True, False], ids=["in the table", "in memory"])
+def test_a_rollback_leaves_no_lock_of_a_library_without_its_call(project, is_migrated):
+    assert open_site(project, is_migrated=is_migrated).ask(WITH_A_LOCK) == ["bob", "ann"]
 
 
 @pytest.mark.full

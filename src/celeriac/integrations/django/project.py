@@ -20,7 +20,7 @@ from celeriac.integrations.project import load_plan_from_framework_settings
 from celeriac.internals.celery import default_and_current_apps, is_pytest_celery_app
 from celeriac.plan import Plan, check
 from celeriac.plan.django_sites import SiteDatabase, register_django_site
-from celeriac.plan.model import DJANGO_APP
+from celeriac.plan.model import DJANGO_APP, identity_of
 from celeriac.runtime import runtime_of
 from celeriac.tasks import Runtime
 from celeriac.tasks.former_names import former_names_of
@@ -74,7 +74,7 @@ def _offer_outbox(plan: Plan) -> None:
     connection = connections["default"]
     if connection.vendor in ("postgresql", "sqlite"):
         host, name = (str(connection.settings_dict[key]) for key in ("HOST", "NAME"))
-        register_django_site(plan.folder, plan.name, SiteDatabase(host, name))
+        register_django_site(identity_of(plan), SiteDatabase(host, name))
 
 
 def _existing_celery_app() -> Celery | None:
