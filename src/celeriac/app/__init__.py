@@ -5,6 +5,8 @@ letters, and the plan's queues, routes and schedules. Settings that the applicat
 take precedence.
 """
 
+from contextlib import suppress
+
 from celeriac.lazy_names import loaded_names
 lazy from celeriac.app.setup.adoption import adopt
 lazy from celeriac.app.setup.factory import create_app
@@ -12,6 +14,11 @@ lazy from celeriac.app.setup.loading import load_app
 lazy from celeriac.app.setup.preloading import preload
 lazy from celeriac.flow.throttling.breaker_context import breaker
 lazy from celeriac.runtime import add_hooks
+
+# A first send loads modules that need this one, such as redis-py. Python refuses to load it once the main thread has
+# ended, so a send from another thread or from `atexit` would fail.
+with suppress(RuntimeError):
+    import concurrent.futures.thread  # noqa: F401
 
 __dir__ = loaded_names(globals())
 

@@ -198,3 +198,38 @@ def test_a_preloaded_server_that_forks_and_exits_loses_nothing(app: Celery, tmp_
         cwd=tmp_path,
     )
     assert _waits(app) == 101
+
+
+LATE_SENDER = """
+import atexit, sys, threading
+from celeriac import Plan, Policy, Unique, create_app
+
+url, queue, sender = sys.argv[1:]
+policies = {"many.once": Policy(unique=Unique())}
+app = create_app(Plan(name="many", broker=url, results="cache+memory://", tasks=policies))
+app.conf.task_default_queue = queue
+
+def echo(x): ...
+
+def send():
+    if sender == "thread":
+        threading.main_thread().join()
+    for name in ("many.add", "many.once"):
+        app.task(name=name)(echo).delay(sender)
+
+if sender == "atexit":
+    atexit.register(send)
+else:
+    threading.Thread(target=send).start()
+"""
+
+
+@pytest.mark.full(except_for=["redis-thread"])
+@pytest.mark.parametrize("sender", ["thread", "atexit"])
+def test_the_first_send_can_follow_the_end_of_the_main_thread(app, tmp_path, sender):
+    command = [sys.executable, "-c", LATE_SENDER, app.conf.broker_url, app.conf.task_default_queue, sender]
+
+    ended = subprocess.run(command, check=True, timeout=100, cwd=tmp_path, capture_output=True, text=True)
+
+    assert ended.stderr == ""
+    assert _waits(app) == 2
