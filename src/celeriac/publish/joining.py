@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import wraps
 from typing import Any
 
 from celery.result import ResultSet
@@ -81,6 +82,24 @@ def sending_at_once() -> Iterator[None]:
         yield
     finally:
         _IS_SENDING_AT_ONCE.reset(token)
+
+
+def without_joining(apply_async: Callable[..., object]) -> Callable[..., object]:
+    """Wrap an `apply_async` that takes a lock, so that no rollback can undo its send."""
+
+    @wraps(apply_async)
+    def apply_async_at_once(self: object, *args: object, **options: object) -> object:
+        if options.get(ON_COMMIT) is True and is_in_django_transaction():
+            raise SendingError(
+                "SEND-943",
+                "this task's base class takes a lock as it sends, and a rollback would leave that lock.",
+                at="apply_async(on_commit=True)",
+                fix="send it from transaction.on_commit, or replace the base class with `unique`",
+            ).ending_with("Nothing was sent.")
+        with sending_at_once():
+            return apply_async(self, *args, **options)
+
+    return apply_async_at_once
 
 
 @contextmanager

@@ -229,6 +229,7 @@ with billing.connection_for_read() as broker:
 WITH_A_LOCK = """
 from celery import current_app as app
 from celery.contrib.django.task import DjangoTask
+from celeriac.errors import SendingError
 from django.db import transaction
 
 locks = set()
@@ -246,12 +247,16 @@ def sync(name): ...
 
 for is_rolled_back in (True, False):
     with transaction.atomic():
+        try:
+            sync.apply_async(("eve",), on_commit=True)
+        except SendingError as error:
+            refusal = error.code
         sync.delay_on_commit("ann")
         sync.delay("bob")
         transaction.set_rollback(is_rolled_back)
 with app.connection_for_read() as broker:
     queue = broker.SimpleQueue("default")
-    answer = [queue.get(timeout=30).payload[0][0] for _ in locks]
+    answer = [queue.get(timeout=30).payload[0][0] for _ in locks] + [refusal]
 """
 ROLLED_BACK = """
 from celery import signals
@@ -382,7 +387,7 @@ def test_a_second_app_does_not_write_to_the_sites_outbox(project, has_same_name)
 @pytest.mark.full
 @pytest.mark.parametrize("is_migrated", [True, False], ids=["in the table", "in memory"])
 def test_a_rollback_leaves_no_lock_of_a_library_without_its_call(project, is_migrated):
-    assert open_site(project, is_migrated=is_migrated).ask(WITH_A_LOCK) == ["bob", "ann"]
+    assert open_site(project, is_migrated=is_migrated).ask(WITH_A_LOCK) == ["bob", "ann", "SEND-943"]
 
 
 @pytest.mark.full
