@@ -85,7 +85,7 @@ def sending_at_once() -> Iterator[None]:
 
 
 def without_joining(apply_async: Callable[..., object]) -> Callable[..., object]:
-    """Wrap an `apply_async` that takes a lock, so that no rollback can undo its send."""
+    """Make an `apply_async` send at once inside a transaction, because a rollback would not release its lock."""
 
     @wraps(apply_async)
     def apply_async_at_once(self: object, *args: object, **options: object) -> object:
