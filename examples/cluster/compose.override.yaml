@@ -8,7 +8,7 @@ x-server: &server
 
 x-redis: &redis
   <<: *server
-  image: redis:7-alpine
+  image: redis:7.4-alpine
   environment: &redis-password
     REDISCLI_AUTH: "${REDIS_PASSWORD:?set it in .env}"
   # The entry point leaves root only if it starts the server itself.
@@ -58,7 +58,7 @@ services:
 
   # Joins the nodes as three masters with a replica each, unless they are a cluster already.
   redis-cluster-init:
-    image: redis:7-alpine
+    image: redis:7.4-alpine
     environment: *redis-password
     command:
       - sh

@@ -332,7 +332,7 @@ services:
         order: stop-first
   # [celeriac].broker
   redis:
-    image: redis:7-alpine
+    image: redis:7.4-alpine
     command: [sh, -c, exec docker-entrypoint.sh redis-server --requirepass "$$REDIS_PASSWORD" --appendonly yes --appendfsync everysec --save 3600 1 300 100 60 10000 --maxmemory "$$REDIS_MAXMEMORY" --maxmemory-policy noeviction] # persists to disk, and rejects writes at the memory limit instead of evicting tasks
     environment:
       REDIS_PASSWORD: ${REDIS_PASSWORD:?set it in .env}

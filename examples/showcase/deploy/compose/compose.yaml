@@ -277,7 +277,7 @@ services:
         order: stop-first
   # [celeriac].broker
   rabbitmq:
-    image: rabbitmq:4-management-alpine
+    image: rabbitmq:4.3-management-alpine
     hostname: rabbitmq # RabbitMQ locates its data by host name
     environment:
       RABBITMQ_DEFAULT_USER: showcase

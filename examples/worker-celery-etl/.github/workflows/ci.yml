@@ -10,7 +10,7 @@ jobs:
     timeout-minutes: 15
     services:
       redis:
-        image: redis:7-alpine
+        image: redis:7.4-alpine
         ports: ["6379:6379"]
         options: --health-cmd "redis-cli ping" --health-interval 2s --health-retries 30
     steps:

@@ -189,7 +189,7 @@ def test_the_etl_worker_is_rendered_for_compose_under_the_names_people_know(tmp_
     text = compose.render(read_plan(tmp_path / "celeriac.toml", env="production", environ={}))
     services = YAML(typ="safe").load(text["compose.yaml"])["services"]
     assert {"worker", "worker-etl", "worker-api", "worker-ml", "beat", "flower", "redis"} <= services.keys()
-    assert services["redis"]["image"] == "redis:7-alpine"
+    assert services["redis"]["image"] == "redis:7.4-alpine"
     assert services["beat"]["depends_on"] == {
         server: {"condition": "service_healthy"} for server in ("redis", "postgres")
     }

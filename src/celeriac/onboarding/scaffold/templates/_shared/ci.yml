@@ -11,7 +11,7 @@ jobs:
 {% if broker == "redis" %}
     services:
       redis:
-        image: redis:7-alpine
+        image: redis:7.4-alpine
         ports: ["6379:6379"]
         options: --health-cmd "redis-cli ping" --health-interval 2s --health-retries 30
 {% elif broker == "postgres" %}
@@ -25,7 +25,7 @@ jobs:
 {% elif broker == "rabbitmq" %}
     services:
       rabbitmq:
-        image: rabbitmq:4-alpine
+        image: rabbitmq:4.3-alpine
         ports: ["5672:5672"]
         options: --health-cmd "rabbitmq-diagnostics -q ping" --health-interval 5s --health-retries 30
 {% elif broker == "sqs" %}
