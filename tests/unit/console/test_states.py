@@ -35,7 +35,7 @@ def details(client, task_id):
 
 
 def test_the_glossary_has_the_states_of_the_source():
-    page = (Path(__file__).parents[3] / "docs/concepts.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/glossary.md").read_text()
     table = page.partition("## Task states")[2].partition("\n## ")[0]
     rows = [row.split("|") for row in table.splitlines() if row.startswith("| `")]
     listed = [(row[1].strip(" `"), tuple(re.findall(r"`(\w+)`", row[3]))) for row in rows]
