@@ -11,7 +11,12 @@ from celery.result import ResultSet
 lazy from celery import Celery
 
 from celeriac.errors import SendingError
-from celeriac.internals.django import aliases_in_transaction, is_in_test_transaction, uncommitted_task_ids
+from celeriac.internals.django import (
+    aliases_in_transaction,
+    call_after_commits,
+    is_in_test_transaction,
+    uncommitted_task_ids,
+)
 from celeriac.lazy_names import loaded_names
 from celeriac.publish.continuations import is_continuation
 from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, OutboxMessageStore, is_in_outbox_block
@@ -45,6 +50,18 @@ def joins_transaction(app: Celery, on_commit: object = None) -> bool:
     # Django never commits in a `TestCase`. Only the outbox of Celeriac's test runner sees a block end.
     has_test_outbox = runtime.simulated_worker is not None and runtime.plan.outbox_url is not None
     return has_test_outbox and len(aliases_in_transaction()) == 1
+
+
+def defer_until_commit(app: Celery, action: Callable[[], object]) -> bool:
+    """Run an action from a commit hook of the transaction that `delay()` would follow, and never after a rollback.
+
+    Returns:
+        False if there is no such transaction, or if its driver has no hook. The caller must then act at once.
+    """
+    if not joins_transaction(app):
+        return False
+    call_after_commits(aliases_in_transaction(), using_block(None)(action))
+    return True
 
 
 @contextmanager
