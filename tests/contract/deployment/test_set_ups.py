@@ -20,7 +20,7 @@ from celeriac import Policy
 from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_servers
 from celeriac.app.checks.startup import require_deployment_for_action
 from celeriac.app.deployment import occupancy
-from celeriac.app.deployment.store_locations import record_stores
+from celeriac.app.deployment.former_stores import record_stores
 from celeriac.control.policies.pausing import pause
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers
 from celeriac.errors import StartRefused

@@ -24,9 +24,7 @@ import msgspec
 
 from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes, note_name
 from celeriac.app.deployment.releases import sqlite_file
-from celeriac.app.deployment.store_identity import refuses_connections
-from celeriac.app.deployment.store_locations import recorded_url
-from celeriac.app.deployment.store_record import without_user
+from celeriac.app.deployment.store_identity import recorded_url, refuses_connections, without_user
 from celeriac.app.deployment.unanswered import note_unanswered
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.coordination import ABSENT, Coordination, VersionedValue, open_coordination, tables_exist

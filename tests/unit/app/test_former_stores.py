@@ -12,7 +12,8 @@ import pytest
 
 from applications.inline_shop import Shop
 from celeriac import Operator, Plan, Policy, Schedule, sleep, step
-from celeriac.app.deployment.store_locations import StoreLocations, record_stores
+from celeriac.app.deployment.former_stores import find_former_stores, record_stores
+from celeriac.app.deployment.store_record import StoreRecord
 from celeriac.control.policies.pausing import pause, resume
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers, move_coordination
 from celeriac.coordination import ABSENT
@@ -48,7 +49,7 @@ def deploy(tmp_path, redis_server):
 
 
 def contents(plan):
-    return [store.trouble or store.contents for store in StoreLocations(plan).find_former_stores()]
+    return [store.trouble or store.contents for store in find_former_stores(StoreRecord(plan))]
 
 
 def diagnose(plan):
