@@ -10,10 +10,10 @@ _digests:
   ".env.example": 4fdaeed498c4edf91c65c75a6dd216b11f0793bc
   ".github/instructions/service-worker-celery.instructions.md": fd98b8f1fa09174f3c88202e3b66bf31844ffbc9
   ".github/prompts/scaffold-worker-celery-service.md": e409ea3d34b52d332781adbbdf396b569d0b62a4
-  ".github/workflows/ci.yml": 4a23e3c7bc3f9df5e3ffb8ea37987324df59a93a
+  ".github/workflows/ci.yml": 7ea0dc809762d6bcfb384c52189ecbc1af7182b2
   ".gitignore": 1f190d28878bcabed6ce423df6d685d8246d8185
   ".pre-commit-config.yaml": 39ec3df11024346ef19cc4378eda8bc48ae8502e
-  "AGENTS.md": b8fae005f9fa727fe8f260252dca948bff0de815
+  "AGENTS.md": 782362e3227e1e257d8bed706c43b42f0b4c95eb
   "Dockerfile": cee76224276ae43ac0b9d4008df0e8caf66fd3bf
   "Makefile": 5e72bf2b089eefd960f78ac038426f7271ebfe91
   "README.md": 6856e29688bb75103d1f2dadd95e1bf165832dd2
