@@ -5,10 +5,12 @@ whole window. An account is one document instead, so all its rates are charged t
 because costs are summed in slices of time, and all but the next `LINE_LENGTH` tasks are parked in a permit queue.
 """
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from random import random
+from typing import NamedTuple
 
 import msgspec
 
@@ -43,6 +45,18 @@ class Applicant(msgspec.Struct, array_like=True):
         return self.place, self.ticket
 
 
+class Turn(NamedTuple):
+    """When a task that was refused can start.
+
+    Attributes:
+        wait: The time until there is room, unless a cost is corrected.
+        recheck: The time after which it asks again. That is sooner if a correction may free room.
+    """
+
+    wait: timedelta
+    recheck: timedelta
+
+
 class RateAccount(msgspec.Struct):
     """The stored state. Times are epoch seconds on the store's clock.
 
@@ -57,31 +71,35 @@ class RateAccount(msgspec.Struct):
     refunded_at: float = 0.0
     paused_keys: dict[str, float] = {}
 
-    def request(self, rates: Mapping[str, Rate], task: Applicant, now: float, patience_s: float) -> float:
-        """Charge a task and return 0, or return how long it must wait.
+    def request(
+        self, rates: Mapping[str, Rate], task: Applicant, now: float, patience_s: float
+    ) -> Turn | None:
+        """Charge a task and return None, or return how long it must wait.
 
         It starts only if that leaves room for every older task that is waiting. Room is kept for it in turn, unless
         it must wait for longer than `patience_s`.
         """
         self.withdraw(task.ticket)
         line = [other for other in self.waiting if other.rank < task.rank] + [task]
-        wait_s = max(self.paused_until - now, 0.0)
+        wait_s = recheck_s = max(self.paused_until - now, 0.0)
         for name, rate in rates.items():
             needed = sum(other.costs.get(name, 1) for other in line)
             until_room_s = self._time_until_room(name, rate, needed, now)
+            wait_s = max(wait_s, until_room_s)
             unit_s = rate.unit.total_seconds()
             # The first correction may be yet to come.
             is_new = now - task.place / 1e6 < unit_s / 4
             if now - self.refunded_at < 2 * unit_s or (name in task.costs and is_new):
                 windows = max(needed / rate.limit, 1)
                 until_room_s = min(until_room_s, max(unit_s / _CHECKS_PER_WINDOW, 1) * windows)
-            wait_s = max(wait_s, until_room_s)
+            recheck_s = max(recheck_s, until_room_s)
         if not wait_s:
             for name, rate in rates.items():
                 self.add(name, rate, task.costs.get(name, 1), now)
-        elif wait_s <= patience_s:
-            self.keep_room(task, now + wait_s)
-        return wait_s
+            return None
+        if recheck_s <= patience_s:
+            self.keep_room(task, now + recheck_s)
+        return Turn(_rounded_up(wait_s), _rounded_up(recheck_s))
 
     def add(self, name: str, rate: Rate, amount: int, at: float) -> None:
         """Add an amount, which can be negative, to what was spent at a time."""
@@ -182,6 +200,10 @@ class SharedAccount:
         if (found := self._store.load_document(self.name)) is None:
             return RateAccount(), ABSENT
         return decode_account(found.value), found.version
+
+
+def _rounded_up(seconds: float) -> timedelta:
+    return timedelta(milliseconds=math.ceil(seconds * 1000))
 
 
 def decode_account(stored: bytes) -> RateAccount:
