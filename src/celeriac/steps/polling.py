@@ -19,7 +19,6 @@ from celeriac.steps.arguments import (
     misuse,
     require_completed,
     require_function,
-    require_step_in_item,
     seconds_of,
 )
 from celeriac.steps.journals.documents import Entry
@@ -28,6 +27,8 @@ from celeriac.steps.runs.run import ResumableRun
 from celeriac.steps.runs.scopes import BLOCKING, Mode, drive
 from celeriac.steps.runs.suspending import Wait
 from celeriac.steps.runs.timeouts import TimeoutRecord
+from celeriac.steps.waits import choose_place_of_wait, sleep_until
+from celeriac.system.clock import SYSTEM
 
 
 def poll[R](
@@ -107,8 +108,9 @@ async def _poll(
     poller = _Poller(mode, name, partial(function, *args), every_s, end)
     if steps is None:
         return await poller.poll_in_place()
-    require_step_in_item(steps, name)
-    entry = await steps.perform(mode, name, "sleep", partial(poller.poll_as_step, steps))
+    # A test must get its turn between two calls, or it could never change what the function looks at.
+    is_in_place = choose_place_of_wait(steps, name, every_s) and SYSTEM.skip is None
+    entry = await steps.perform(mode, name, "sleep", partial(poller.poll_as_step, steps, is_in_place))
     return entry.value and steps.codec.decode(entry.value, entry.name)
 
 
@@ -139,7 +141,7 @@ class _Poller:
                 await self._mode.pause(wait_s)
         return result
 
-    async def poll_as_step(self, steps: ResumableRun, entry: Entry) -> Entry:
+    async def poll_as_step(self, steps: ResumableRun, is_in_place: bool, entry: Entry) -> Entry:
         mode, scope, record = self._mode, steps.scopes()[0], TimeoutRecord(steps, entry)
         if entry.value is None:
             first_deadline = record.deadline() or self._end.after(entry.started_at)
@@ -148,9 +150,11 @@ class _Poller:
         deadline = float(steps.codec.decode(entry.value, entry.name))  # Not every serializer has infinity.
         wait = Wait(entry.name, entry.wake_at or steps.now())
         while True:
-            with steps.waits.waiting(wait):
-                while not steps.waits.has_slept(wait):
-                    await steps.waits.suspend_when_idle(mode, wait.until)
+            if not is_in_place:
+                await sleep_until(steps, mode, wait)
+            elif wait.is_new:
+                await mode.pause(max(wait.until - steps.now(), 0))
+                await steps.write(mode)  # That reveals a cancellation.
             await steps.stopper.unwind_if_cancelled(mode)
             is_last = steps.now() >= deadline
             result = await self._look()

@@ -304,3 +304,60 @@ def test_a_body_that_returns_signatures_without_a_group_is_refused(shop, collect
     result = send_all.delay()
     shop.drain()
     assert (result.state, result.result.code) == ("FAILURE", "TASK-026")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_page_gets_its_next_token_from_a_returned_signature(shop, is_async):
+    fetch = shop.task(lambda token: None if shop.note(token) else "page 2")
+
+    def plain():
+        return celeriac.for_each_page("pages", fetch.s)
+
+    async def awaiting():
+        return await celeriac.afor_each_page("pages", fetch.s)
+
+    result = shop.task(awaiting if is_async else plain).delay()
+    shop.drain()
+    assert (result.result, plain(), shop.ran) == (2, 2, [None, "page 2"] * 2)
+
+
+# A wait that no step precedes.
+
+
+def test_a_step_that_calls_a_child_after_its_work_is_refused(shop):
+    send = shop.task(lambda: shop.note("sent"))
+
+    def reward():
+        shop.note("credited")
+        celeriac.call("send", send.s())
+
+    @shop.task
+    def order():
+        step("reward", reward)
+
+    result = order.delay()
+    shop.drain()
+    assert (result.result.code, shop.ran) == ("TASK-026", ["credited"])
+
+
+@pytest.mark.parametrize("around", ["step", "loop"])
+def test_a_short_wait_before_the_first_step_repeats_nothing(shop, around):
+    answers = iter([False, False, True])
+
+    def write(item):
+        shop.note("before")
+        celeriac.sleep("pace", 0.001)
+        celeriac.poll("lag", next, answers, every=0.001)
+        shop.note(item)
+
+    shop.task(lambda: step("a", write, 1) if around == "step" else celeriac.for_each("a", [1], write)).delay()
+    assert (shop.drain(), shop.ran) == (1, ["before", 1])
+
+
+def test_a_call_that_is_already_waiting_inside_a_step_continues(shop, monkeypatch):
+    result = shop.task(lambda: step("wait", lambda: receive("approval", key=7))).delay()
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr("celeriac.steps.waits.require_step_before", lambda *_: None)
+        shop.drain()
+    shop.tell("yes")
+    assert result.result == "yes"

@@ -28,12 +28,11 @@ def refuse_several_signatures(loop: str, result: object) -> None:
         )
 
 
-async def call_signature(mode: Mode, signature: Signature, name: str = _NAME) -> None:
-    """Call a signature in this mode."""
+async def call_signature(mode: Mode, signature: Signature, name: str = _NAME) -> object:
+    """Call a signature in this mode, and return its result."""
     if mode.is_async:
-        await acall(name, signature)
-    else:
-        call(name, signature)
+        return await acall(name, signature)
+    return call(name, signature)
 
 
 class ReturnedCall:
@@ -63,15 +62,15 @@ class ReturnedCall:
                 return entry.name.removeprefix(item.prefix)
         return _NAME
 
-    async def perform(self, mode: Mode) -> None:
-        """Call the stored signature."""
+    async def perform(self, mode: Mode) -> object:
+        """Call the stored signature, and return its result."""
         steps = self._steps
         entry = steps.journal.find(self._entry_name)
         assert entry is not None and entry.value is not None
         name, fields = steps.codec.decode(entry.value, entry.name)
         self._item.has_step = True
         self._item.body = None  # It does not run again.
-        await call_signature(mode, steps.session.run.task.app.signature(fields), name)
+        return await call_signature(mode, steps.session.run.task.app.signature(fields), name)
 
 
 def _as_plain_data(value: object) -> object:
