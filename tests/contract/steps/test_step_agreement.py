@@ -201,9 +201,29 @@ def test_a_renamed_step_beside_others_is_refused(shop, deploy, monkeypatch):
     assert (outcome(shop, result).code, shop.ran) == ("TASK-560", ["charge"])
 
 
-@pytest.mark.parametrize("permits", [1, 2])
-def test_an_unfinished_step_may_come_before_the_stored_ones_of_other_coroutines(
-    shop, deploy, monkeypatch, permits
+@pytest.mark.parametrize(("name", "ending"), [("charge", "done"), ("pay", "TASK-560")])
+def test_a_renamed_step_in_a_thread_is_refused(shop, deploy, monkeypatch, name, ending):
+    def code(name):
+        async def order():
+            await asyncio.to_thread(step, name, shop.note, name)
+            await areceive("approval", key=7)
+            await asyncio.to_thread(step, "ship", int)
+            return "done"
+
+        return order
+
+    monkeypatch.setattr(agreement, "_PATIENCE_S", 0.1)
+    result = deploy(code("charge")).delay()
+    shop.drain()
+    deploy(code(name))
+    shop.tell()
+    ended = outcome(shop, result)
+    assert (getattr(ended, "code", ended), shop.ran) == (ending, ["charge"])
+
+
+@pytest.mark.parametrize(("permits", "ending"), [(1, "TASK-560"), (2, "done")])
+def test_an_unfinished_step_runs_only_once_other_coroutines_have_reached_the_stored_ones(
+    shop, deploy, monkeypatch, permits, ending
 ):
     async def order():
         semaphore = asyncio.Semaphore(permits)
@@ -224,12 +244,14 @@ def test_an_unfinished_step_may_come_before_the_stored_ones_of_other_coroutines(
             raise OSError
         return "done"
 
-    monkeypatch.setattr(agreement, "_PATIENCE_S", 0.1)
+    if permits == 1:
+        monkeypatch.setattr(agreement, "_PATIENCE_S", 0.1)
     result = deploy(order).delay()
     shop.drain()
     deploy(order)
     replay(shop)
-    assert (outcome(shop, result), sorted(shop.ran)) == ("done", ["a", "b"])
+    ended = outcome(shop, result)
+    assert (getattr(ended, "code", ended), sorted(shop.ran)) == (ending, ["a", "b"])
 
 
 # A body that returns a signature.

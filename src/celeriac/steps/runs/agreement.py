@@ -5,7 +5,6 @@ new step *displaces* an entry of another release that has the same place, and th
 position in the journal, a place does not depend on the order in which coroutines have run.
 """
 
-import asyncio
 import sys
 import time
 from collections import defaultdict
@@ -17,12 +16,12 @@ from celeriac.internals.python import cached_property
 from celeriac.steps.digests import short_digest
 from celeriac.steps.journals.documents import Entry
 from celeriac.steps.journals.stored_errors import is_handled, related_errors
-from celeriac.steps.runs.scopes import SCOPE, Mode, Scope
+from celeriac.steps.runs.scopes import Mode, Scope
 from celeriac.steps.runs.session import Session
 from celeriac.steps.runs.stopping import POLL_S, Stopper
 from celeriac.steps.task_code import describe_code
 
-#: Coroutines that start together have the same place. A new step waits this long for the others to reach theirs.
+#: Coroutines and threads that start together have the same place. A new step waits this long for the others.
 _PATIENCE_S = 5.0
 _FIX = (
     "guard the change with celeriac.patched(), so that this call takes the old branch. Then deploy that or the "
@@ -96,8 +95,8 @@ class Agreement:
         if not self._steps_by_place or entry.name in self._known_steps or journal.head.is_cancelling:
             return
         displaced = self._find_unreached(entry.place)
-        if displaced is not None and not self._stopper.is_main_caller():
-            displaced = await self._wait_for_other_coroutines(mode, entry.place)
+        if displaced is not None and mode.can_wait_for_others and not self._stopper.is_main_caller():
+            displaced = await self._wait_for_others(mode, entry.place)
         if displaced is not None:
             raise self._session.refusal(
                 "TASK-560",
@@ -112,31 +111,13 @@ class Agreement:
             steps.pop()
         return steps[-1] if steps else None
 
-    async def _wait_for_other_coroutines(self, mode: Mode, place: int) -> str | None:
-        """Return the step at a place that no other coroutine can reach any more, if that is certain."""
-        # A failure may have cancelled the coroutine of that step. Nothing shows what other threads will do.
-        if self.has_had_failure or not mode.is_async or self._session.run.main_task is None:
-            return None
+    async def _wait_for_others(self, mode: Mode, place: int) -> str | None:
+        """Give other coroutines and threads the time to reach their steps at a place, and return one that is left."""
         give_up_at = time.monotonic() + _PATIENCE_S
         while self._find_unreached(place) and self._session.stop is None and time.monotonic() < give_up_at:
             await mode.pause(POLL_S)
         await self._stopper.stop_before_work(mode)
-        displaced = self._find_unreached(place)
-        if displaced is None:
-            return None
-        is_opening = any(scope.name == displaced for scope in list(self._stopper.running))
-        if self.has_had_failure or is_opening or any(map(self._is_between_steps, asyncio.all_tasks())):
-            self._steps_by_place.pop(place, None)  # The next step behind the same lock must not wait again.
-            return None
-        return displaced
-
-    def _is_between_steps(self, coroutine: asyncio.Task[object]) -> bool:
-        """Return whether a coroutine that the task has started may yet come to a step, as after a lock is released."""
-        run, context = self._session.run, coroutine.get_context()
-        if not run.is_current_in(context) or coroutine is run.main_task:
-            return False
-        scope = context.get(SCOPE)
-        return scope is None or scope.retried != "" or scope in self._session.scopes()[1:]
+        return self._find_unreached(place)
 
 
 def _name_of_innermost(scopes: list[Scope]) -> str:
