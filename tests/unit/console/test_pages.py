@@ -119,7 +119,7 @@ def test_arguments_are_masked_by_the_plan_and_revealing_them_is_audited(console)
     keep(asked.plan, letter(1, args=[{"ean": "400"}, 5]))
     told = asked.get("/tasks/task-0001", headers=JSON).json()
     assert told["arguments"] == {
-        "0": "{'ean': '…3'}".replace("'", '"').replace('"…3"', "'…3'"),
+        "0": "{'…3': '…3'}",
         "1": "5",
         "source": "'…9'",
     }

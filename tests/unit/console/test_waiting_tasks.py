@@ -27,7 +27,7 @@ def listed(client, query):
     ("arguments", "shown", "row"),
     [
         ("full", {"args": "({'sku': 7},)", "kwargs": "{'source': 'zoe'}"}, "{'sku': 7}, 'source': 'zoe'"),
-        ("redacted", {"args": "({'sku': 7},)", "kwargs": "{'source': '…3'}"}, "{'sku': 7}, 'source': '…3'"),
+        ("redacted", {"args": "({'…3': 7},)", "kwargs": "{'source': '…3'}"}, "{'…3': 7}, 'source': '…3'"),
         ("none", {"args": "…", "kwargs": "…"}, ""),
     ],
 )
