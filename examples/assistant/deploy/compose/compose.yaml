@@ -63,15 +63,6 @@ services:
         reservations:
           cpus: "1" # half of the limit
           memory: 1024M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.medium_priority] consumes medium_priority
   celery-worker-medium:
     image: assistant:latest
@@ -106,15 +97,6 @@ services:
         reservations:
           cpus: "2" # half of the limit
           memory: 2048M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.low_priority] consumes low_priority
   celery-worker-low:
     image: assistant:latest
@@ -149,15 +131,6 @@ services:
         reservations:
           cpus: "0.5" # half of the limit
           memory: 512M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.all_queues] consumes high_priority, medium_priority, low_priority
   all_queues:
     image: assistant:latest
@@ -185,15 +158,6 @@ services:
     logging: *logging
     deploy:
       replicas: 0 # [pools.all_queues].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # Stores dead letters and task history.
   recorder:
     image: assistant:latest
@@ -216,15 +180,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [beat]
   celery-beat:
     image: assistant:latest
@@ -246,15 +201,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [metrics]
   metrics:
     image: assistant:latest
@@ -282,15 +228,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [flower]
   flower:
     image: assistant:latest
@@ -318,15 +255,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [celeriac].broker
   redis:
     image: redis:7.4-alpine

@@ -51,15 +51,6 @@ services:
     logging: *logging
     deploy:
       replicas: 2 # [pools.high].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.sync] consumes sync_queue
   celery-worker-sync:
     image: catalogue:latest
@@ -85,15 +76,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.sync].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.workflow] consumes workflow_queue
   celery-worker-workflow:
     image: catalogue:latest
@@ -119,15 +101,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.workflow].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.data] consumes data_queue
   celery-worker-data:
     image: catalogue:latest
@@ -160,15 +133,6 @@ services:
         reservations:
           cpus: "1" # [pools.data].resources.cpu_reserved
           memory: 1024M # [pools.data].resources.memory_reserved
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.default] consumes celery, monitoring_queue, dead_letter
   celery-worker-default:
     image: catalogue:latest
@@ -194,15 +158,6 @@ services:
     logging: *logging
     deploy:
       replicas: 2 # [pools.default].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.everything] consumes high_priority_queue, sync_queue, workflow_queue, data_queue, monitoring_queue, celery, dead_letter
   celery-worker:
     image: catalogue:latest
@@ -235,15 +190,6 @@ services:
         reservations:
           cpus: "1" # [pools.everything].resources.cpu_reserved
           memory: 1024M # [pools.everything].resources.memory_reserved
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # Stores dead letters and task history.
   recorder:
     image: catalogue:latest
@@ -264,15 +210,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [beat]
   beat:
     image: catalogue:latest
@@ -292,15 +229,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [metrics]
   metrics:
     image: catalogue:latest
@@ -326,15 +254,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [flower]
   celery-flower:
     image: catalogue:latest
@@ -360,15 +279,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [celeriac].state
   postgres:
     image: postgres:17-alpine

@@ -90,15 +90,6 @@ services:
         reservations:
           cpus: "0.5" # half of the limit
           memory: 256M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.default] consumes default
   default:
     image: portfolio:latest
@@ -135,15 +126,6 @@ services:
         reservations:
           cpus: "1" # half of the limit
           memory: 512M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.low] consumes low_priority
   low:
     image: portfolio:latest
@@ -180,15 +162,6 @@ services:
         reservations:
           cpus: "0.5" # half of the limit
           memory: 512M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # Stores dead letters and task history.
   recorder:
     image: portfolio:latest
@@ -213,15 +186,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [beat]
   beat:
     image: portfolio:latest
@@ -245,15 +209,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [metrics]
   metrics:
     image: portfolio:latest
@@ -283,15 +238,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [flower]
   flower:
     image: portfolio:latest
@@ -321,15 +267,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [celeriac].broker
   redis:
     image: redis:7.4-alpine

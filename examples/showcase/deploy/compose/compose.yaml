@@ -80,15 +80,6 @@ services:
         reservations:
           cpus: "1" # half of the limit
           memory: 1024M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.light] consumes light
   light:
     image: showcase:latest
@@ -125,15 +116,6 @@ services:
         reservations:
           cpus: "0.5" # half of the limit
           memory: 512M # half of the limit
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # Stores dead letters and task history.
   recorder:
     image: showcase:latest
@@ -158,15 +140,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [beat]
   beat:
     image: showcase:latest
@@ -190,15 +163,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [metrics]
   metrics:
     image: showcase:latest
@@ -228,15 +192,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [flower]
   flower-heavy:
     image: showcase:latest
@@ -266,15 +221,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [celeriac].broker
   rabbitmq:
     image: rabbitmq:4.3-management-alpine

@@ -55,15 +55,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.default].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.etl] consumes etl
   worker-etl:
     image: worker-celery-etl:latest
@@ -91,15 +82,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.etl].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.api] consumes api
   worker-api:
     image: worker-celery-etl:latest
@@ -127,15 +109,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.api].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [pools.ml] consumes ml
   worker-ml:
     image: worker-celery-etl:latest
@@ -163,15 +136,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1 # [pools.ml].replicas
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # Stores dead letters and task history.
   recorder:
     image: worker-celery-etl:latest
@@ -194,15 +158,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [beat]
   beat:
     image: worker-celery-etl:latest
@@ -224,15 +179,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: start-first
   # [metrics]
   metrics:
     image: worker-celery-etl:latest
@@ -260,15 +206,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [flower]
   flower:
     image: worker-celery-etl:latest
@@ -296,15 +233,6 @@ services:
     logging: *logging
     deploy:
       replicas: 1
-      update_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
-        failure_action: rollback
-      rollback_config:
-        parallelism: 1
-        delay: 10s
-        order: stop-first
   # [celeriac].broker
   redis:
     image: redis:7.4-alpine
