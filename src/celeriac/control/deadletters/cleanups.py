@@ -12,7 +12,7 @@ lazy from celery import Celery
 from celeriac.control.deadletters.family import is_trusted
 from celeriac.control.deadletters.replayer import DeadLetterReplayer
 from celeriac.control.deadletters.selection import ReplaySelection
-from celeriac.endings import end_calls, find_journals_of_letters
+from celeriac.endings import Cancellations, end_calls
 from celeriac.errors import CeleriacError, LetterError
 from celeriac.flow import get_flow_control
 from celeriac.flow.context import FlowContext
@@ -31,7 +31,7 @@ def send_cleanups(
     letters = [each for each in records.get_all(ids).values() if each.state == "waiting" and is_trusted(each)]
     messages = [letter.to_message() for letter in letters]
     with closing(FlowContext(system.plan)) as context:
-        journals = find_journals_of_letters(context, messages)
+        journals = Cancellations(context).find_journals_of_letters(messages)
     outcomes: dict[str, CeleriacError | None] = {}
     for letter, journal in zip(letters, journals, strict=True):
         if journal is None or not journal.head.owes_cleanup:
