@@ -24,6 +24,20 @@ while not cancelled.ready():
 answer += [kept.state, cancelled.state]
 """
 
+REVOKE = """
+from django.db import transaction
+from shop.tasks import pay
+
+kept, revoked = pay.delay("ann"), pay.delay("bob")
+answer = []
+for result in (kept, revoked):
+    with transaction.atomic():
+        result.revoke()
+        answer.append(result.state)
+        transaction.set_rollback(result is kept)
+answer += [kept.state, revoked.state]
+"""
+
 SCHEDULE = """
 import time
 import celeriac
@@ -56,6 +70,13 @@ def test_a_rollback_cancels_nothing(project, is_migrated):
         site.migrate()
 
     assert site.ask(CANCEL, within=250) == ["PENDING", "PENDING", "PENDING", "REVOKED"]
+
+
+def test_revoke_takes_effect_in_the_commit_and_not_after_a_rollback(project):
+    site = DjangoSite(project(plan=PLAN))
+    site.migrate()
+
+    assert site.ask(REVOKE, within=250) == ["PENDING", "PENDING", "PENDING", "REVOKED"]
 
 
 @pytest.mark.parametrize("is_migrated", [True, False], ids=["in the table", "in memory"])
