@@ -1,4 +1,4 @@
-"""A call that a stopping worker has interrupted has started, so it no longer expires."""
+"""A call that a stopping worker has interrupted has started, so it fails if it then expires."""
 
 import logging
 from contextlib import closing
@@ -17,10 +17,10 @@ from support.waiting import eventually
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "postgres", "rabbitmq"])
 @pytest.mark.parametrize(
     ("outcome", "state"),
-    [(Interrupted("shutdown"), "SUCCESS"), (HELD_BACK, "REVOKED")],
+    [(Interrupted("shutdown"), "FAILURE"), (HELD_BACK, "REVOKED")],
     ids=["started", "new"],
 )
-def test_a_requeued_call_expires_only_if_it_has_not_started(request, tmp_path, broker, outcome, state):
+def test_an_expired_call_is_cancelled_only_if_it_has_not_started(request, tmp_path, broker, outcome, state):
     with closing(Shop(tmp_path, "sqlite:///flow.db", broker_url(broker, request))) as shop:
         result = shop.task(lambda: None).apply_async(expires=3600)
         finish(BareMessage(shop.app, shop.fetch(), logging.getLogger(__name__), ()), outcome)

@@ -1,7 +1,7 @@
-"""A run has one ending, an automatic retry starts from the message, and started work does not expire."""
+"""A run has one ending, an automatic retry starts from the message, and started work that expires has failed."""
 
 from contextlib import closing, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import celery
 import pytest
@@ -9,6 +9,7 @@ from celery import chord
 from celery.app.task import Context
 from celery.exceptions import Ignore, WorkerLostError
 
+import celeriac
 from celeriac import Policy, Retry
 from celeriac.plan import Security
 from celeriac.security.encryption import new_key
@@ -111,10 +112,10 @@ def test_a_failed_item_of_a_map_gets_one_call_of_on_failure(make_shop, policy):
 
 
 @pytest.mark.parametrize("form", ["step", "body", "callback", "errback", "replacement"])
-def test_a_later_part_of_a_started_workflow_does_not_expire(make_shop, form):
+def test_a_later_part_of_a_started_workflow_fails_if_it_expires(make_shop, form):
     shop = make_shop()
     shop.app.set_current()
-    late = shop.b.si("late").set(expires=-1)
+    late = shop.b.si("late").set(expires=-1).on_error(shop.b.si("refund"))
 
     def delegate(self):
         return self.replace(late)
@@ -127,7 +128,9 @@ def test_a_later_part_of_a_started_workflow_does_not_expire(make_shop, form):
         "replacement": lambda: shop.task(delegate, bind=True).si(),
     }
     workflows[form]().delay()
-    assert shop.work()[-1] == "late"
+    assert "late" not in shop.work()
+    assert shop.ran[-1] == "refund"
+    assert list(shop.take_dead_letters().values()) == ["failed"] * (2 if form == "errback" else 1)
 
 
 def test_a_call_that_a_task_sends_by_itself_still_expires(make_shop):
@@ -137,19 +140,25 @@ def test_a_call_that_a_task_sends_by_itself_still_expires(make_shop):
         shop.b.apply_async(("late",), expires=-1)
 
     shop.task(notify).delay()
-    assert shop.work() == []
+    assert (shop.work(), shop.take_dead_letters()) == ([], {})
 
 
-def test_a_retry_does_not_inherit_the_expiry_time(make_shop):
-    shop = make_shop(tasks={"ship": Policy(retry=AT_ONCE.retry, expires=timedelta(hours=1))})
+@pytest.mark.parametrize("has_step", [False, True])
+@pytest.mark.parametrize("way", ["policy", "autoretry", "retry"])
+def test_a_retry_fails_after_the_expiry_time_of_its_call(make_shop, time_machine, way, has_step):
+    shop = make_shop(tasks={"ship": AT_ONCE} if way == "policy" else {})
 
     def ship(self):
-        shop.ran.append(self.request.expires is None)
-        if not self.request.retries:
-            raise ConnectionError
+        shop.ran.append("ship")
+        if has_step:
+            celeriac.step("pack", int)
+        time_machine.move_to(datetime.now(UTC) + timedelta(minutes=2))
+        raise self.retry(countdown=0) if way == "retry" else ConnectionError
 
-    shop.task(ship, bind=True).delay()
-    assert shop.work() == [False, True]
+    options = {"autoretry_for": (ConnectionError,), "default_retry_delay": 0} if way == "autoretry" else {}
+    result = shop.task(ship, bind=True, **options).apply_async(expires=60, link_error=shop.b.si("refund"))
+    assert shop.work() == ["ship", "refund"]
+    assert (result.result.code, shop.take_dead_letters()) == ("TASK-923", {result.id: "failed"})
 
 
 def test_a_retry_that_expires_at_a_time_of_its_own_is_a_failure(make_shop):
@@ -188,16 +197,16 @@ def test_the_retry_of_a_later_part_keeps_its_own_expiry_time(make_shop, form):
     assert shop.work()[-1] == "retries: 0"
 
 
-@pytest.mark.parametrize(("deliveries", "ran"), [(0, []), (1, ["late"])], ids=["new", "crashed"])
-def test_a_call_that_has_crashed_does_not_expire(make_shop, deliveries, ran):
+@pytest.mark.parametrize(("deliveries", "state"), [(0, "REVOKED"), (1, "FAILURE")], ids=["new", "crashed"])
+def test_a_call_that_has_crashed_fails_if_it_expires(make_shop, deliveries, state):
     shop = make_shop()
     shop.work()
-    shop.a.apply_async(("late",), expires=-1)
+    result = shop.a.apply_async(("late",), expires=-1)
     with closing(InlineWorker(shop.app)) as worker:
         message = worker._fetch_message(shop.app.conf.task_default_queue)
         message.delivery_info["deliveries"] = deliveries
         worker._execute_message(message)
-    assert shop.ran == ran
+    assert (shop.ran, result.state) == ([], state)
 
 
 def test_the_failed_errback_of_a_killed_task_is_encrypted_like_that_task(make_shop):

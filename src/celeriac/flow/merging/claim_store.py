@@ -190,7 +190,9 @@ class UniquenessClaimStore:
             if claim is None or claim.task_id != task_id or (revision is None and not claim.is_exclusive):
                 is_outdated = revision is not None and revision < self.oldest_runnable_revision(task_id)
                 return claim, ShouldRunDecision(
-                    not is_outdated, is_handing_over=bool(claim and claim.to_send)
+                    not is_outdated,
+                    is_handing_over=bool(claim and claim.to_send),
+                    is_displaced=claim is not None and task_id in claim.displaced,
                 )
             updated, decision = transitions.deliver(claim, rule, revision, now, starts=starts)
             if decision.runs and starts and rule.ends_at_start:
@@ -265,6 +267,12 @@ class UniquenessClaimStore:
         if claim is None or claim.task_id != task_id:
             return edition < self.oldest_runnable_revision(task_id)
         return edition < claim.edition or (task_id in claim.held and not claim.has_begun)
+
+    def extend_or_expire(self, name: str, task_id: str) -> float | None:
+        """Return the later expiry time of an expired task, or None once no call can be merged into it."""
+        return self._update_claim_atomically(
+            name, partial(transitions.expire, task_id=task_id, now=self._now())
+        )
 
     def load_claim(self, name: str) -> UniquenessClaim | None:
         """Return a claim, if it exists."""

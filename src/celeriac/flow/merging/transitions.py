@@ -3,6 +3,7 @@
 A function that returns a pair returns the new claim, or None to delete it, and what its caller must do next.
 """
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,6 +20,10 @@ from celeriac.flow.merging.claims import (
     Terms,
     UniquenessClaim,
 )
+
+_MAX_DISPLACED = 10
+#: An expiry time that has passed. 0 would mean never.
+_LONG_AGO = 1.0
 
 
 class NewUniqueCall(NamedTuple):
@@ -84,8 +89,12 @@ def request(
     has_ended = checks.has_ended(claim)
     if is_accepted and not has_ended and not checks.may_be_lost(claim):
         return _resolve_duplicate_call(claim, rule, call, now, is_cancelled=checks.is_cancelled(claim))
-    # A task that only seems lost may still arrive. It then runs too, unless the policy replaces it anyway.
-    return _succeed_missing_task(claim, call, now, is_over=has_ended or not _is_replaceable(claim, rule))
+    is_over = has_ended or not _is_replaceable(claim, rule)
+    successor, decision = _succeed_missing_task(claim, call, now, is_over=is_over)
+    if decision.action == "send" and not (has_ended or rule.newest_wins):
+        # A task that only seems lost may still arrive. Its worker then merges it into this call.
+        successor = replace(successor, displaced=(*claim.displaced, claim.task_id)[-_MAX_DISPLACED:])
+    return successor, decision
 
 
 def _cannot_stand_in(
@@ -191,11 +200,24 @@ def deliver(
     if not starts:
         return claim, runs
     if not rule.ends_at_start:
-        return replace(claim, has_begun=rule.newest_wins, expires_at=0.0, has_countdown=False), runs
+        started = replace(claim, has_begun=rule.newest_wins, expires_at=0.0, has_countdown=False)
+        return replace(started, can_expire=claim.can_expire or bool(claim.expires_at)), runs
     if claim.next_id not in claim.held:
         return None, runs
     promoted = _make_stored_duplicate_current(claim, claim.next_id, now)
     return promoted, runs._replace(to_send=promoted.to_send)
+
+
+def expire(
+    claim: UniquenessClaim | None, task_id: str, now: float
+) -> tuple[UniquenessClaim | None, float | None]:
+    """Return the later expiry time that merged calls have given an expired message, or else let no more calls join."""
+    if claim is None or claim.task_id != task_id or claim.ends_at:
+        return claim, None
+    if claim.extended_to > now:
+        return claim, claim.extended_to
+    # A sender that is about to extend the task must read the claim again, and find it expired on any clock.
+    return replace(claim, expires_at=_LONG_AGO, extended_to=0.0), None
 
 
 def end(
@@ -239,7 +261,7 @@ def _resolve_duplicate_call(
     existing_id = claim.next_id if is_cancelled else claim.task_id
     is_duplicate = not is_cancelled or existing_id in claim.held
     if rule.on_conflict in ("join", "drop") and is_duplicate and not is_from_holder:
-        return claim, _join_or_drop(claim, rule, call, existing_id)
+        return _join_or_drop(claim, rule, call, existing_id)
     if call.task_id == claim.task_id:
         # A redelivered task has sent its link again. That is a copy of the claim's own call, and not a newer one.
         return claim, DuplicateCallDecision("send", call.task_id)
@@ -273,16 +295,27 @@ def _hold_newer_call(
 
 def _join_or_drop(
     claim: UniquenessClaim, rule: DuplicateCallRule, call: NewUniqueCall, existing_id: str
-) -> DuplicateCallDecision:
+) -> tuple[UniquenessClaim, DuplicateCallDecision]:
     """Merge a call into an existing task. If that may not do all that the call asks for, the worker decides later."""
     is_dropped = rule.on_conflict == "drop"
     wanted = call.terms._replace(ignores_result=is_dropped or call.terms.ignores_result)
-    offered = _terms_of(claim, existing_id)
+    merged = _with_later_expiry(claim, call.terms) if existing_id == claim.task_id else claim
+    offered = _terms_of(merged, existing_id)
     if offered is not None and not offered.covers(wanted):
-        return DuplicateCallDecision("leave", call.task_id)
+        return claim, DuplicateCallDecision("leave", call.task_id)
     if is_dropped:
-        return DuplicateCallDecision("drop", call.task_id)
-    return DuplicateCallDecision("join", existing_id)
+        return merged, DuplicateCallDecision("drop", call.task_id)
+    return merged, DuplicateCallDecision("join", existing_id)
+
+
+def _with_later_expiry(claim: UniquenessClaim, terms: Terms) -> UniquenessClaim:
+    """Return a claim whose task does not expire before a call with these terms would."""
+    if claim.ends_at or not (claim.expires_at or claim.can_expire):
+        return claim
+    expires_at = terms.expires_at or math.inf
+    if expires_at <= max(claim.expires_at, claim.extended_to):
+        return claim
+    return replace(claim, extended_to=expires_at)
 
 
 def _terms_of(claim: UniquenessClaim, task_id: str) -> Terms | None:
