@@ -1,4 +1,4 @@
-"""A task's own `retry()` sends the arguments of its message, whatever its function has done to them."""
+"""An automatic retry gets the arguments of its message. A task's own `retry()` is as in Celery."""
 
 from datetime import timedelta
 
@@ -6,6 +6,7 @@ import celery
 import pytest
 from kombu.utils import json
 
+import celeriac
 from celeriac import Batch, Policy, Retry
 
 BASES = pytest.mark.parametrize("base", [{}, {"base": celery.Task}], ids=["own class", "Celery's class"])
@@ -14,20 +15,57 @@ WAYS = pytest.mark.parametrize("way", ["apply_async", "apply"])
 
 @BASES
 @WAYS
-@pytest.mark.parametrize("passes_kwargs", [False, True], ids=["bare", "kwargs"])
-def test_a_retry_gets_the_arguments_that_were_sent(make_shop, base, way, passes_kwargs):
+def test_a_tasks_own_retry_gets_the_arguments_as_the_task_has_left_them(make_shop, base, way):
     shop = make_shop()
 
-    def clean(self, names, options):
-        shop.ran.append((names.pop(), options.get("dry_run")))
-        options.clear()
-        if len(shop.ran) < 3:
-            self.retry(countdown=0, kwargs={"options": {"dry_run": True}} if passes_kwargs else None)
+    def mail(self, names):
+        shop.ran.append(names.pop())
+        if names:
+            self.retry(countdown=0)
 
-    task = shop.task(clean, bind=True, **base)
+    task = shop.task(mail, bind=True, **base)
     shop.work()
-    getattr(task, way)((["ann", "bob"],), {"options": {"dry_run": True}})
-    assert shop.work() == [("bob", True)] * 3
+    getattr(task, way)((["ann", "bob"],))
+    assert shop.work() == ["bob", "ann"]
+
+
+def test_a_resumable_tasks_own_retry_gets_the_arguments_that_were_sent(make_shop):
+    shop = make_shop()
+
+    def mail(self, names):
+        celeriac.step("mail", shop.ran.append, names.pop())
+        if not self.request.retries:
+            self.retry(countdown=0)
+
+    shop.task(mail, bind=True).delay(["ann", "bob"])
+    assert shop.work() == ["bob"]
+
+
+@pytest.mark.parametrize("is_planned", [False, True], ids=["autoretry_for", "policy"])
+@pytest.mark.parametrize("assignment", ["nothing", "position", "args", "name", "update", "kwargs"])
+def test_an_automatic_retry_keeps_only_what_the_task_has_assigned(make_shop, is_planned, assignment):
+    shop = make_shop(tasks={"mail": Policy(retry=Retry(limit=1, backoff=timedelta()))} if is_planned else {})
+
+    def mail(self, to, copy):
+        shop.ran.append((to.pop(), copy.pop()))
+        match assignment:
+            case "position":
+                self.request.args[0] = to
+            case "args":
+                self.request.args = (to,)
+            case "name":
+                self.request.kwargs["copy"] = copy
+            case "update":
+                self.request.kwargs.update(copy=copy)
+            case "kwargs":
+                self.request.kwargs = {"copy": copy}
+        if not self.request.retries:
+            raise ConnectionError
+
+    options = {} if is_planned else {"autoretry_for": (ConnectionError,), "default_retry_delay": 0}
+    shop.task(mail, bind=True, **options).delay([1, 2], copy=[1, 2])
+    retried = {"nothing": (2, 2), "position": (1, 2), "args": (1, 2)}.get(assignment, (2, 1))
+    assert shop.work() == [(2, 2), retried]
 
 
 @WAYS
@@ -74,9 +112,10 @@ def test_a_call_is_retried_while_the_applications_decoder_fails(make_shop, monke
         shop.ran.append(order)
         if not self.request.retries:
             outage.append("database")
-            self.retry(countdown=0)
+            raise ConnectionError
 
-    shop.task(ship, bind=True).delay({"__type__": "order", "__value__": 7})
+    task = shop.task(ship, bind=True, autoretry_for=(ConnectionError,), default_retry_delay=0)
+    task.delay({"__type__": "order", "__value__": 7})
     assert shop.work() == [7, 7]
     assert not outage
 
