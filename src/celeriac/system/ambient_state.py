@@ -1,15 +1,14 @@
 """What a task commonly changes in its process or thread. It is restored after each run."""
 
+import asyncio
 import decimal
-import inspect
 import locale
 import os
+import signal
 import sys
-import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from types import CodeType
-from typing import override
 
 from celeriac.system.pool_process import SLOT
 from celeriac.system.threads import is_main_thread
@@ -69,10 +68,26 @@ def _uses_name(code: CodeType, names: Collection[str]) -> bool:
     return any(name in code.co_names for name in names) or any(_uses_name(each, names) for each in inner)
 
 
+def _save_event_loop() -> Restore:
+    saved = _current_event_loop()
+
+    def restore() -> None:
+        loop = _current_event_loop()
+        if loop is not None and loop.is_closed():
+            asyncio.set_event_loop(None if saved is None or saved.is_closed() else saved)
+
+    return restore
+
+
+def _current_event_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_event_loop()
+    except RuntimeError:
+        return None
+
+
 #: Each saves a part of a thread's state, and returns the function that restores it. Frameworks add their own.
-THREAD_STATE: list[Callable[[], Restore]] = [_save_decimal_context]
-#: The earlier value of each environment variable that the running task has changed.
-_changed_variables: dict[str, str | None] = {}
+THREAD_STATE: list[Callable[[], Restore]] = [_save_decimal_context, _save_event_loop]
 _umask = [0o077]
 
 
@@ -80,7 +95,7 @@ def save_ambient_state() -> list[Restore]:
     """Return the functions that undo a run's changes. A process's state counts only if the task has it to itself."""
     saved = [save() for save in THREAD_STATE]
     if _has_process_to_itself():
-        saved += (_save_directory(), _save_umask(), _save_locale(), _save_environment())
+        saved += (_save_directory(), _save_umask(), _save_locale(), _save_alarm())
     return saved
 
 
@@ -129,47 +144,13 @@ def _save_locale() -> Restore:
     return restore
 
 
-def _save_environment() -> Restore:
-    if type(os.environ) is os._Environ:
-        os.environ.__class__ = _WatchedEnvironment
-    _changed_variables.clear()
-    return _restore_environment
+def _save_alarm() -> Restore:
+    had_alarm = signal.getitimer(signal.ITIMER_REAL)[0]
 
+    def restore() -> None:
+        left_s, interval_s = signal.getitimer(signal.ITIMER_REAL)
+        # A timer that repeats serves the whole process, as a profiler's does.
+        if left_s and not (had_alarm or interval_s):
+            signal.alarm(0)
 
-def _restore_environment() -> None:
-    if not _changed_variables:
-        return
-    changed = _changed_variables.copy()
-    for name, value in changed.items():
-        if value is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = value
-    if "TZ" in changed and hasattr(time, "tzset"):
-        time.tzset()
-
-
-class _WatchedEnvironment(os._Environ[str]):
-    """Records changes as they are made, because a comparison could not tell which ones a module's import has made."""
-
-    @override
-    def __setitem__(self, name: str, value: str) -> None:
-        self._record_change(name)
-        super().__setitem__(name, value)
-
-    @override
-    def __delitem__(self, name: str) -> None:
-        self._record_change(name)
-        super().__delitem__(name)
-
-    def _record_change(self, name: str) -> None:
-        # A module is imported only once, so the later tasks that use it need its variables too.
-        if not _is_importing():
-            _changed_variables.setdefault(name, self.get(name))
-
-
-def _is_importing() -> bool:
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_filename != "<frozen importlib._bootstrap>":
-        frame = frame.f_back
-    return frame is not None
+    return restore

@@ -20,29 +20,36 @@ concurrency = {slots}
 executor = "{executor}"
 """
 CHANGING_TASKS = """\
-import decimal, locale, os, tempfile, time
+import asyncio, decimal, locale, os, signal, tempfile
 import celeriac
+from celery import signals
+
+@signals.worker_process_init.connect
+def set_up(**_):
+    asyncio.set_event_loop(asyncio.new_event_loop())
 
 @celeriac.task
 def describe():
     mask = os.umask(0)
     os.umask(mask)
-    variables = [os.environ.get(name) for name in ("TENANT", "NO_COLOR", "TZ")]
-    return [os.getcwd(), mask, variables, time.tzname, decimal.getcontext().prec, locale.setlocale(locale.LC_ALL)]
+    is_loop_closed = asyncio.get_event_loop().is_closed()
+    language = locale.setlocale(locale.LC_ALL)
+    return [os.getcwd(), mask, decimal.getcontext().prec, language, signal.alarm(0), is_loop_closed]
 
 @celeriac.task
 def change(fails):
-    import library
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
     os.umask(0)
-    os.environ.update(TENANT="ann", TZ="XYZ-9")
-    del os.environ["NO_COLOR"]
-    time.tzset()
     decimal.getcontext().prec = 2
     locale.setlocale(locale.LC_CTYPE, "C")
-    assert not fails
-    return os.environ["LIBRARY_HOME"]
+    signal.alarm(500)
+    asyncio.set_event_loop(loop := asyncio.new_event_loop())
+    loop.close()
+    if fails:
+        os.environ["BANK_MODE"] = "live"
+        raise ValueError
+    return os.environ["BANK_MODE"]
 """
 CHANGE_TWICE = """\
 from shop_tasks import change, describe
@@ -50,9 +57,23 @@ from shop_tasks import change, describe
 before = describe.delay().get(60)
 change.delay(True).get(60, propagate=False)
 assert describe.delay().get(60) == before
-assert change.delay(False).get(60) == "set at import"
+assert change.delay(False).get(60) == "live"
 assert describe.delay().get(60) == before
 """
+CONTEXT_TASKS = """\
+from contextvars import ContextVar
+import celeriac
+
+tenant, client = ContextVar("tenant"), ContextVar("client")
+
+@celeriac.task
+def visit():
+    seen = tenant.get("nobody"), client.get(None) is not None
+    tenant.set("ann")
+    client.set(object())
+    return seen
+"""
+VISIT_TWICE = "from shop_tasks import visit; print([visit.delay().get(60) for _ in range(2)])"
 ROUNDING_TASKS = """\
 import celeriac
 
@@ -62,12 +83,14 @@ def describe():
     return money.describe()
 """
 MONEY = """\
-import decimal, os
+import contextvars, decimal, os
+currency = contextvars.ContextVar("currency")
+currency.set("EUR")
 decimal.getcontext().rounding = decimal.ROUND_HALF_UP
 os.umask(0o027)
 
 def describe():
-    return [decimal.getcontext().rounding, os.umask(0o027)]
+    return [decimal.getcontext().rounding, os.umask(0o027), currency.get()]
 """
 HELD_CONTEXT_TASKS = """\
 import decimal
@@ -89,6 +112,8 @@ import celeriac
 
 rows = open("rows.txt", "rb", buffering=0)
 rows.read(1)
+records = open("rows.txt", "r+b", buffering=0)
+descriptor = os.open("rows.txt", os.O_RDONLY)
 output = open("output.txt", "wb", buffering=0)
 report = open("report.txt", "w+b", buffering=0)
 echo = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
@@ -96,6 +121,7 @@ echo = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, 
 @celeriac.task
 def read(slots):
     row = rows.read(3)
+    assert records.read(1) == os.read(descriptor, 1) == b"#"
     report.write(row)
     output.write(row)
     while os.path.getsize("output.txt") < 3 * slots:
@@ -133,12 +159,22 @@ forking_executors = pytest.mark.parametrize("executor", ["processes", "prefork"]
 @pytest.mark.full
 def test_a_tasks_changes_to_its_process_end_with_it(project, executor):
     shop = project(plan=PLAN.format(slots=1, executor=executor), tasks=CHANGING_TASKS)
-    shop.write("library.py", 'import os\nos.environ["LIBRARY_HOME"] = "set at import"\n')
     shop.start_celeriac("worker", "web").wait_for_log("ready.")
 
     done = shop.run(sys.executable, "-c", CHANGE_TWICE)
 
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.full(except_for=["processes"])
+@pytest.mark.parametrize("executor", ["processes", "prefork", "solo", "threads"])
+def test_a_context_variable_ends_with_its_task_unless_it_holds_a_client(project, executor):
+    shop = project(plan=PLAN.format(slots=1, executor=executor), tasks=CONTEXT_TASKS)
+    shop.start_celeriac("worker", "web").wait_for_log("ready.")
+
+    seen = shop.run(sys.executable, "-c", VISIT_TWICE).stdout.strip()
+
+    assert seen == str([["nobody", False], ["nobody", True]])
 
 
 def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
@@ -147,7 +183,7 @@ def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
     shop.start_celeriac("worker", "web").wait_for_log("ready.")
 
     assert shop.run(sys.executable, "-c", DESCRIBE_TWICE).stdout.strip() == str(
-        [["ROUND_HALF_UP", 0o027]] * 2
+        [["ROUND_HALF_UP", 0o027, "EUR"]] * 2
     )
 
 
