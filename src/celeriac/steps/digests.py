@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from celeriac.flow.identity import digest_of_arguments
+from celeriac.message.limits import require_within_limits
 from celeriac.message.nesting import too_deep_error
 
 _SHORT_DIGEST_CHARS = 12
@@ -19,6 +20,7 @@ def comparable(value: object) -> object:
 
     Their serialized forms list a set in an order that differs between processes.
     """
+    require_within_limits(value, "the value")
     try:
         return _replace_records(value)
     except RecursionError:
