@@ -6,7 +6,7 @@ from pathlib import Path
 from types import FrameType
 
 #: A runner is in one of these modules whenever it imports or runs a test.
-_UNITTEST_MODULES = ("unittest.main", "unittest.loader", "unittest.suite")
+_RUNNER_MODULES = ("unittest.main", "unittest.loader", "unittest.suite", "django.test.runner")
 _DJANGO_PROGRAMS = ("manage.py", "django-admin")
 
 
@@ -21,7 +21,7 @@ def find_test_root() -> Path | None:
     is_django_command = program.name in _DJANGO_PROGRAMS or "django.core.management" in modules
     if is_django_command and sys.argv[1:2] == ["test"]:
         return program.absolute().parent if program.name == "manage.py" else Path.cwd()
-    if not modules.isdisjoint(_UNITTEST_MODULES) or any(map(_is_test_script, frames)):
+    if not modules.isdisjoint(_RUNNER_MODULES) or any(map(_is_test_script, frames)):
         return Path.cwd()
     return None
 

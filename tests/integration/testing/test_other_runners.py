@@ -34,6 +34,18 @@ import shop_tasks
 settings.configure(INSTALLED_APPS=["celeriac.integrations.django"], SECRET_KEY="test")
 execute_from_command_line(sys.argv)
 """
+RUNTESTS = """\
+import django
+from django.conf import settings
+from django.test.runner import DiscoverRunner
+
+import shop_tasks
+
+settings.configure(INSTALLED_APPS=["celeriac.integrations.django"], SECRET_KEY="test")
+django.setup()
+assert DiscoverRunner().run_tests(["test_shop"]) == 0
+shop_tasks.mail.delay()
+"""
 SCRIPT = """\
 from unittest import mock
 
@@ -54,6 +66,7 @@ def make_shop(project):
         shop = project(plan=PLAN.format(broker=broker), tasks=TASKS, environ={"CELERIAC_ISOLATE": isolate})
         for name, text in {"test_shop.py": TEST, "manage.py": MANAGE, "test_by_hand.py": SCRIPT}.items():
             shop.write(name, text)
+        shop.write("runtests.py", RUNTESTS)
         return shop
 
     return make_shop
@@ -66,6 +79,7 @@ def make_shop(project):
         ("test_shop.py", "", 0),
         ("manage.py test test_shop", "", 0),
         ("manage.py test test_shop", "false", 1),
+        ("runtests.py", "", 1),  # The call after the tests.
         ("test_by_hand.py", "", 1),
     ],
 )
