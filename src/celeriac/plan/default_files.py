@@ -6,7 +6,12 @@ from celeriac.plan.app_urls import NO_PLAN_FOUND
 from celeriac.plan.brokers import is_host_local_store, scheme_of
 from celeriac.plan.model import DEFAULT_BROKER, Plan
 from celeriac.plan.needs import has_only_loopback_hosts
-from celeriac.plan.rules.platforms import KUBERNETES_VARIABLE, find_platform_that_erases, is_inside_container
+from celeriac.plan.rules.platforms import (
+    KUBERNETES_VARIABLE,
+    find_platform_that_erases,
+    is_container,
+    is_inside_container,
+)
 from celeriac.plan.stores import Store, StoreName, stores_of
 from celeriac.plan.topology import LOCAL_BROKER_USED, SERVER_BROKER_USED
 from celeriac.system.private_files import make_private_file, make_private_folder
@@ -21,6 +26,12 @@ def store_named(plan: Plan, name: StoreName) -> Store:
     return next(store for store in stores_of(plan) if store.name == name)
 
 
+def list_variables(plan: Plan, name: StoreName) -> list[str]:
+    """Return the environment variables that the plan's URL of a store refers to."""
+    key = store_named(plan, name).key
+    return [variable.name for variable in plan.variables if key in variable.at]
+
+
 def is_default_file(plan: Plan, name: StoreName) -> bool:
     """Return whether a store is an SQLite file that this process would also have if it lacked a variable."""
     store = store_named(plan, name)
@@ -28,7 +39,7 @@ def is_default_file(plan: Plan, name: StoreName) -> bool:
         return False
     if name == "broker" and (plan.brokers or plan.because not in (None, NO_PLAN_FOUND)):
         return False
-    if variables := [variable.name for variable in plan.variables if store.key in variable.at]:
+    if variables := list_variables(plan, name):
         return not all(map(os.environ.get, variables))
     if name == "broker":
         lacks_environment = bool(plan.environments) and plan.environment is None
@@ -57,6 +68,16 @@ def ends_before_broker(plan: Plan, name: StoreName) -> bool:
     if find_platform_that_erases(plan, store) is not None:
         return True
     return is_inside_container(plan, store) and not has_broker_on_this_host(plan)
+
+
+def is_default_file_of_container(plan: Plan, name: StoreName) -> bool:
+    """Return whether a store is a default file in a container whose broker is elsewhere.
+
+    A volume does not count, because nothing tells whether it outlives the container.
+    """
+    if not is_default_file(plan, name):
+        return False
+    return ends_before_broker(plan, name) or (is_container() and not has_broker_on_this_host(plan))
 
 
 def note_broker_of_workers(plan: Plan) -> None:

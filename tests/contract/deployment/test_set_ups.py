@@ -16,7 +16,7 @@ from celery import Celery
 from kombu import Queue as KombuQueue
 from redis import Redis
 
-from celeriac import Policy
+from celeriac import Operator, Policy, Schedule
 from celeriac.app.checks.forecast import forecast_from_plan, forecast_from_servers
 from celeriac.app.checks.startup import require_deployment_for_action
 from celeriac.app.deployment import occupancy
@@ -24,9 +24,10 @@ from celeriac.app.deployment.former_stores import record_stores
 from celeriac.control.policies.pausing import pause
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers
 from celeriac.errors import StartRefused
-from celeriac.plan import Queue
+from celeriac.plan import Pool, Queue
 from celeriac.plan.default_files import note_broker_of_workers
 from celeriac.plan.model import DEFAULT_BROKER
+from celeriac.plan.reading import plan_from_mapping
 from celeriac.runtime import System
 from servers.redis_server import running_redis
 from support.deployments import run_chores, stop
@@ -34,6 +35,7 @@ from support.deployments import run_chores, stop
 pytestmark = pytest.mark.sampled(one_in=3)
 
 LIMITED = {"mail": Policy(concurrency=1)}
+POOLS = {"web": Pool(queues=("default",))}
 ROLES = ("worker", "beat", "recorder")
 SET_UPS = []
 
@@ -125,6 +127,16 @@ def execute(url, statement):
         connection.execute(statement)
 
 
+def copy_database(url):
+    """Return the URL of a copy. PostgreSQL copies only a database without connections."""
+    server, _, name = url.rpartition("/")
+    copy = f"copy_{uuid.uuid4().hex}"
+    others = f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE datname = '{name}'"
+    execute(f"{server}/postgres", others)
+    execute(f"{server}/postgres", f"CREATE DATABASE {copy} TEMPLATE {name}")
+    return f"{server}/{copy}"
+
+
 def prefixed(prefix):
     return {"broker_transport_options": {"global_keyprefix": prefix}}
 
@@ -213,8 +225,8 @@ def two_projects_without_a_name(world):
 
 @set_up
 def runtime_directory_deleted(world):
-    for environment in (None, "production"):
-        keys = {"environment": environment, "name": f"shop-{environment}", "host": str(environment)}
+    for number, environment in enumerate((None, "production"), 1):
+        keys = {"environment": environment, "broker": world.redis(number), "host": str(environment)}
         world.deploy_and_stop(**keys)
         shutil.rmtree(world.folder / keys["host"] / ".celeriac")
         world.deploy_and_stop(**keys)
@@ -251,7 +263,8 @@ def directory_moved_to_a_new_host(world):
 
 @set_up
 def project_renamed_after_its_workers_have_stopped(world):
-    world.deploy_and_stop()
+    for role in ROLES:
+        stop(world.start(role))
     world.deploy(name="store")
 
 
@@ -612,6 +625,119 @@ def another_project_consumes_the_queue(world):
     world.start("worker", host="second", name="blog", queues={"blog": Queue()})
     forget_former_stores(world.start(name="store").celeriac.plan)
     world.start("worker", name="store")
+
+
+@set_up
+def sender_whose_queue_another_project_consumes(world):
+    world.consume(world.start("worker"))
+    blog = {"host": "blog", "name": "blog", "queues": {"default": Queue(), "posts": Queue()}}
+    pools = {"web": Pool(queues=("default", "posts"))}
+    world.start(**blog).send_task("sent.on.purpose")
+    sender = world.start(pools=pools, **blog)
+    sender.send_task("plain", queue="posts")
+    with refused("APP-960"):
+        sender.send_task("plain")
+    with refused("APP-960"):
+        world.start("beat", pools=pools, **blog)
+    with refused("APP-960"):
+        require_deployment_for_action(sender.celeriac.plan, ())
+    forget_former_stores(sender.celeriac.plan)
+    sender.send_task("plain")
+
+
+@set_up
+def canary_on_the_queue_of_production(world):
+    world.consume(world.start("worker", environment="production"))
+    with refused(r"(?s)APP-960.*canary needs the same name and CELERIAC_ENV"):
+        world.start("worker", host="canary", environment="canary")
+    world.start("worker", host="canary", environment="production")
+
+
+@set_up
+def stopped_project_has_tasks_in_the_queue(world):
+    world.deploy_and_stop()
+    blog = {"host": "blog", "name": "blog", "pools": POOLS}
+    assert_forecast(world.start(**blog), "APP-961")
+    with refused("APP-961"):
+        world.start("worker", **blog)
+    world.start("worker", broker=world.redis(2), **blog)
+    forget_former_stores(world.start(**blog).celeriac.plan)
+    world.start("worker", **blog)
+
+
+@set_up
+def copy_of_a_broker_has_the_calls_of_production(world):
+    production = world.postgres()
+    world.start("worker", broker=production, environment="production")
+    world.start(broker=production, environment="production").send_task("remind", countdown=3600)
+    copy = copy_database(production)
+    for environment in ("staging", None):
+        with refused(r"(?s)APP-961.*\?schema=staging"):
+            world.start("worker", broker=copy, host="staging", environment=environment)
+    staging = {"host": "staging", "environment": "staging"}
+    world.start("worker", broker=f"{copy}?schema=staging", **staging)
+    world.start("worker", broker=copy, host="restored", environment="production")
+    forget_former_stores(world.start(broker=copy, **staging).celeriac.plan)
+    world.start("worker", broker=copy, **staging)
+
+
+@set_up
+def copy_of_a_coordination_store_has_the_schedules_of_production(world):
+    state = world.postgres()
+    production = world.start("worker", state=state, environment="production")
+    staging = {"broker": world.redis(2), "host": "staging", "environment": "staging"}
+    world.let_entries_expire(idle := copy_database(state))
+    world.start("worker", state=idle, **staging)
+    run(world.redis(2), "FLUSHDB")
+
+    @production.task(name="bill", shared=False)
+    def bill():
+        pass
+
+    Operator(production).set_schedule("bill", Schedule(task="bill", cron="@daily"))
+    copy = copy_database(state)
+    for role in ("worker", "beat"):
+        with refused(r"(?s)APP-961.*1 stored schedule.*set \[celeriac\].state to"):
+            world.start(role, state=copy, **staging)
+    world.start("worker", state=f"{copy}?schema=staging", **staging)
+
+
+@set_up
+def staging_inherits_the_results(world):
+    production = world.start("worker", results=world.redis(3))
+    world.keep_running(production)
+    staging = {"broker": world.redis(2), "host": "staging"}
+    for environment in (None, "staging"):
+        assert_forecast(world.start(results=world.redis(3), environment=environment, **staging), "APP-902")
+        with refused("APP-902"):
+            world.start("worker", results=world.redis(3), environment=environment, **staging)
+    world.start("worker", results=world.redis(4), **staging)
+    prefix = {"result_backend_transport_options": {"global_keyprefix": "review:"}}
+    world.start("worker", results=world.redis(3), broker=world.redis(5), host="review", celery=prefix)
+    move_between_brokers(production.celeriac.plan, world.redis(1), world.redis(6))
+    world.start("worker", results=world.redis(3), broker=world.redis(6))
+
+
+@set_up
+def beat_of_staging_inherits_the_coordination_store(world):
+    world.keep_running(world.start("worker", coordination=world.redis(3)))
+    with refused("APP-861"):
+        world.start("beat", coordination=world.redis(3), broker=world.redis(2), host="staging")
+
+
+@set_up
+def plan_on_a_server_without_a_name(world):
+    def start(role=None, **keys):
+        plan = plan_from_mapping({"broker": world.redis(1), **keys}, world.folder)
+        return world.start(role, name=plan.name, has_name=plan.has_name, broker=plan.broker)
+
+    start().send_task("plain")
+    assert_forecast(start(), "PLAN-982")
+    for role in ROLES:
+        with refused(r'(?s)PLAN-982.*add name = "celeriac"'):
+            start(role)
+    start("worker", name="celeriac")
+    start("worker", broker="sqlite:///local/broker.db")
 
 
 @pytest.mark.parametrize("steps", SET_UPS)

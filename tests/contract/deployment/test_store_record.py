@@ -10,7 +10,9 @@ from types import SimpleNamespace
 
 import psycopg
 import pytest
-from celery import chord
+from celery import chord, group
+from celery.app.task import Context
+from kombu import Queue as KombuQueue
 from redis import Redis
 
 from celeriac import Policy, outbox
@@ -24,9 +26,10 @@ from celeriac.control.policies.pausing import pause
 from celeriac.control.storage.moving import forget_former_stores, move_between_brokers, move_coordination
 from celeriac.deadletters import DeadLetterRecorder
 from celeriac.deadletters.publisher import dead_letter_queue
-from celeriac.errors import OtherStore, StartRefused
+from celeriac.errors import CommandError, OtherStore, StartRefused
 from celeriac.plan import Queue
 from celeriac.records import DeadLetterStore, LetterFilter
+from celeriac.redaction import redacted
 from celeriac.runtime import System
 from support.deployments import PATIENCE, run_chores
 
@@ -284,6 +287,49 @@ def test_move_closes_an_idle_broker_and_a_move_back_opens_it(process, broker, re
     process().send_task("mail")
     assert forget_former_stores(process(broker=new).celeriac.plan).is_reopened
     process(broker=new).send_task("mail")
+
+
+def fail_chord(app):
+    """Fail a chord's only part, as a worker does."""
+    header = group([app.signature("part")], app=app)
+    chord(header, app.signature("total"), app=app).delay()
+    with app.connection_for_read() as connection:
+        message = KombuQueue("default")(connection.default_channel).get(accept=["json"])
+        request = Context(message.headers, chord=message.decode()[2]["chord"])
+        app.backend.mark_as_failure(request.id, ValueError(), request=request)
+        app.celeriac.sink.publish_dead_letter(message, reason="failed", queue="default")
+        app.celeriac.sink.close()
+        message.ack()
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+@pytest.mark.parametrize("broker", ["redis", "postgres"], indirect=True)
+def test_move_keeps_a_failed_chord_until_its_dead_letter_is_resolved(process, redis_server, is_recorded):
+    app = process()
+    plan = app.celeriac.plan
+    fail_chord(app)
+    assert app.backend.chords.list_open_chords() == {}
+    with closing(DeadLetterStore(plan.state, plan.folder)) as records:
+        if is_recorded:
+            DeadLetterRecorder(app, records).record_queued_letters()
+        with pytest.raises(CommandError, match=r"UP-962.*1 unfinished chord"):
+            move_between_brokers(plan, plan.broker, redis_server.database(2))
+        DeadLetterRecorder(app, records).record_queued_letters()
+        assert records.discard_all(records.ids(LetterFilter()))
+    assert move_between_brokers(plan, plan.broker, redis_server.database(2)).unseen == ()
+
+
+@pytest.mark.parametrize("broker", ["postgres"], indirect=True)
+def test_move_counts_the_dead_letters_of_records_that_change_with_the_broker(process, redis_server):
+    app = process()
+    plan = app.celeriac.plan
+    fail_in(app, "default")
+    with closing(DeadLetterStore(plan.state, plan.folder)) as records:
+        DeadLetterRecorder(app, records).record_queued_letters()
+    [left] = move_between_brokers(plan, plan.broker, redis_server.database(2)).unseen
+    assert f'1 dead letter. To keep them, set state = "{redacted(plan.state)}"' in left
+    kept = process(state=plan.state, coordination=redis_server.database(2)).celeriac.plan
+    assert move_between_brokers(kept, plan.broker, redis_server.database(2)).unseen == ()
 
 
 def test_deployment_recovers_from_a_lost_records_file(process, tmp_path):

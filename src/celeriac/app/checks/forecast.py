@@ -7,7 +7,7 @@ from typing import get_args
 from celery import Celery
 
 from celeriac.app.checks.local_files import find_stores_on_erased_disk, find_unnamed_coordination_store
-from celeriac.app.checks.startup import Start, find_misplaced_stores, find_unsafe_servers
+from celeriac.app.checks.startup import Start, find_misplaced_stores, find_missing_name, find_unsafe_servers
 from celeriac.app.deployment.broker_notes import TIMEOUT_S
 from celeriac.app.deployment.occupancy import OCCUPIED_STORES, occupancy_of
 from celeriac.app.deployment.queue_owners import QueueOwners
@@ -39,6 +39,7 @@ def forecast_from_plan(plan: Plan, app: Celery | None) -> list[PlanError]:
             Start(app, plan, role, tuple(checks.list_needed_stores(app, role)), TIMEOUT_S) for role in roles
         ]
     problems = [_as_problem(error) for error in find_stores_on_erased_disk(plan, names)]
+    problems += map(_as_problem, find_missing_name(plan))
     severity: Severity = "warning" if is_development(plan) else "error"
     problems += [_as_problem(error, severity) for error in find_unnamed_coordination_store(plan, app)]
     problems += [_as_problem(error, "warning") for start in starts for error in find_misplaced_stores(start)]
@@ -70,6 +71,7 @@ def _import_drivers(plan: Plan) -> None:
 def forecast_from_records(plan: Plan, timeout_s: float = TIMEOUT_S) -> Iterator[PlanError]:
     """Yield the refusals that follow from what running and earlier processes have recorded."""
     record = StoreRecord(plan, timeout_s)
+    owners = QueueOwners(record)
     if not record.is_available:
         return
     yield from map(_as_problem, record.find_refusals(RECORDED_STORES, needed=()))
@@ -78,12 +80,14 @@ def forecast_from_records(plan: Plan, timeout_s: float = TIMEOUT_S) -> Iterator[
         if other is not None and other.is_on_other_host:
             message = f"{other.message} A process that needs it would be refused on this disk."
             yield PlanError(other.code, message, at=other.at, fix=other.fix, severity="warning")
-    consumed = {queue for pool in plan.pools.values() for queue in pool.queues}
-    if rival := QueueOwners(plan, consumed, timeout_s).find_rival():
+    if rival := owners.find_rival() or owners.find_foreign_tasks():
         yield _as_problem(rival)
     for occupied in OCCUPIED_STORES:
+        occupancy = occupancy_of(plan, occupied, timeout_s)
+        if copied := occupancy.find_copied_work():
+            yield _as_problem(copied)
         try:
-            occupancy_of(plan, occupied, timeout_s).require_no_rival()
+            occupancy.require_no_rival()
         except OtherStore as error:
             yield _as_problem(error)
 

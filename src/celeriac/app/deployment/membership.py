@@ -2,13 +2,13 @@
 
 import time
 from contextlib import suppress
+from functools import partial
 
 from celery import Celery
 
 from celeriac.app.deployment.broker_notes import BrokerNotes
 from celeriac.app.deployment.occupancy import RENEW_EVERY_S, Occupancy, ServerOccupancy, is_inside_broker
 from celeriac.app.deployment.store_record import OwnEntries
-from celeriac.coordination import Coordination, open_coordination
 from celeriac.flow import get_flow_control
 from celeriac.plan import Plan
 from celeriac.plan.brokers import capabilities_of
@@ -21,28 +21,30 @@ _RESTORE_EVERY_S = 30.0
 class Membership:
     """Renews a process's occupancy of a store, and restores its notes after the broker has lost them."""
 
-    def __init__(self, plan: Plan, entries: OwnEntries, occupancy: Occupancy) -> None:
+    def __init__(self, plan: Plan, entries: OwnEntries, occupancies: list[Occupancy]) -> None:
         self._plan = plan
         self._entries = entries
-        self._occupancy = occupancy
-        self._notes = entries.notes | occupancy.notes
-        self._records: Coordination | None = None
+        self._occupancies = occupancies
+        self._notes = dict(entries.notes)
+        for occupancy in occupancies:
+            self._notes |= occupancy.notes
         self._restored_at = time.monotonic()
 
     def list_chores(self, app: Celery) -> list[Chore]:
         """Return what the janitor must repeat while the process runs."""
-        occupancy = self._occupancy
-        if isinstance(occupancy, ServerOccupancy) and occupancy.notes:
-            return [Chore("occupants", lambda: self._renew(app, occupancy), RENEW_EVERY_S)]
+        servers = [it for it in self._occupancies if isinstance(it, ServerOccupancy) and it.notes]
+        if servers:
+            return [
+                Chore("occupants", partial(self._renew, app, server), RENEW_EVERY_S) for server in servers
+            ]
         if self._notes and capabilities_of(self._plan.broker).has_server:
             return [Chore("notes", self._restore_quietly, _RESTORE_EVERY_S)]
         return []
 
     def close(self) -> None:
         """Release this process's local files for other checkouts and deployments."""
-        self._occupancy.close()
-        if self._records is not None:
-            self._records.close()
+        for occupancy in self._occupancies:
+            occupancy.close()
         for presence in self._entries.presences:
             presence.close()
 
@@ -55,13 +57,11 @@ class Membership:
 
         # Each client library has its own errors, and the process reports an outage itself.
         with suppress(Exception):
-            occupancy.renew(self._open_store(app, occupancy.url), reach_broker)
-
-    def _open_store(self, app: Celery, url: str) -> Coordination:
-        if url == self._plan.coordination:
-            return get_flow_control(app).context.store
-        self._records = self._records or open_coordination(url, self._plan.folder)
-        return self._records
+            if occupancy.is_coordination_store:
+                occupancy.renew(get_flow_control(app).context.store, reach_broker)
+            else:
+                with occupancy.open() as store:
+                    occupancy.renew(store, reach_broker)
 
     def _restore_quietly(self) -> None:
         with suppress(Exception):

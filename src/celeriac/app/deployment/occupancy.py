@@ -1,8 +1,9 @@
-"""Keeps two deployments with one plan name from sharing a coordination store or a records database.
+"""Keeps two deployments with one plan name from sharing a coordination store, a records database or results.
 
 Any worker releases the blocked tasks of its coordination store to its own broker, and a dead letter is replayed to the
-broker of whoever asks. So all users of such a store must have one broker. Workers occupy the coordination store, and
-recorders the records. They write the id of their broker into the store, and renew that entry while they run.
+broker of whoever asks. Task ids repeat between deployments. So all users of such a store must have one broker. Workers
+occupy the coordination store and the results, and recorders the records. They write the id of their broker into the
+store, and renew that entry while they run.
 
 Another broker's entry proves nothing by itself: its writer may have been killed, or it may have come with a backup. A
 process that finds one therefore waits, and is refused only if the entry is renewed. The store also remembers its last
@@ -23,13 +24,20 @@ from typing import Literal, NamedTuple, override
 import msgspec
 
 from celeriac.app.deployment.broker_notes import TIMEOUT_S, BrokerNotes, note_name
+from celeriac.app.deployment.queue_owners import foreign_work_error, list_queues_with_tasks
 from celeriac.app.deployment.releases import sqlite_file
-from celeriac.app.deployment.store_identity import recorded_url, refuses_connections, without_user
+from celeriac.app.deployment.store_identity import (
+    can_have_identity,
+    key_prefix_of,
+    recorded_url,
+    refuses_connections,
+    without_user,
+)
 from celeriac.app.deployment.unanswered import note_unanswered
 from celeriac.connections import REDIS_SCHEMES
 from celeriac.coordination import ABSENT, Coordination, VersionedValue, open_coordination, tables_exist
 from celeriac.coordination.documents import delete_document, overwrite_document
-from celeriac.errors import CeleriacError, CoordinationError, OtherStore, RecordsError
+from celeriac.errors import CeleriacError, CoordinationError, OtherStore, RecordsError, StartRefused
 from celeriac.events import emit
 from celeriac.flow.context import FlowContext
 from celeriac.flow.identity import short_sha256_digest
@@ -39,6 +47,7 @@ from celeriac.plan.app_urls import SET_BY_APP
 from celeriac.plan.brokers import (
     capabilities_of,
     default_coordination_url,
+    default_results_url,
     describe_scheme,
     make_sqlite_url_absolute,
     scheme_of,
@@ -48,16 +57,17 @@ from celeriac.plan.default_files import store_named
 from celeriac.plan.effective import effective_celery_settings
 from celeriac.plan.model import uses_message_security
 from celeriac.plan.needs import is_loopback, parse_hosts_and_ports
+from celeriac.plan.stores import Store, StoreName
 from celeriac.redaction import redacted_url
 from celeriac.system.alive import has_exited, process_namespace
 from celeriac.system.deadlines import deadline
 from celeriac.system.presence import Presence, is_present, taking_turns
-lazy from celeriac.app.deployment.store_contents import count_blocked_tasks
+lazy from celeriac.app.deployment.store_contents import count_blocked_tasks, list_runnable_contents
 
 __dir__ = loaded_names(globals())
 
-type OccupiedStore = Literal["coordination", "state"]
-OCCUPIED_STORES: tuple[OccupiedStore, ...] = ("coordination", "state")
+type OccupiedStore = Literal["coordination", "results", "state"]
+OCCUPIED_STORES: tuple[OccupiedStore, ...] = ("coordination", "results", "state")
 #: Each occupant looks at the entry this often, and renews it unless another has done so in the meantime.
 RENEW_EVERY_S = 20
 _TTL_S = 50
@@ -119,6 +129,10 @@ class Occupancy:
 
     def require_no_rival(self) -> None:
         """Raise `OtherStore` if the store is another deployment's. This writes nothing, but may wait for a renewal."""
+
+    def find_copied_work(self) -> StartRefused | None:
+        """Return an error if the store is a copy of another environment's, and holds work that would run here."""
+        return None
 
     def enter(self) -> None:
         """Occupy the store for a starting process, or raise `OtherStore` if it is another deployment's."""
@@ -204,7 +218,9 @@ class ServerOccupancy(Occupancy):
         self._running_key = f"{plan.name[:100]}:occupant:{name}"
         self._last_key = f"{plan.name[:100]}:last-occupant:{name}"
         self._seen_version = ABSENT
+        self._prefix = key_prefix_of(plan, self._store)
         self.url = self._store.url
+        self.is_coordination_store = self.url == plan.coordination and not self._prefix
 
     @override
     def require_no_rival(self) -> None:
@@ -215,16 +231,42 @@ class ServerOccupancy(Occupancy):
         if first.running is None or self._is_harmless(first.running, noted):
             return
         try:
-            with self._open() as store:
+            with self.open() as store:
                 self._wait_for_vacancy(store, first, range(_WATCH_S))
         except CoordinationError, RecordsError:
             note_unanswered(self._store.title)
 
     @override
+    def find_copied_work(self) -> StartRefused | None:
+        last = self._read_entries().last if self._store.name == "coordination" else None
+        if last is None or last.environment in (None, self._plan.environment):
+            return None
+        place = self._describe_self("").store_place
+        # `_require_free` judges the original. A place can be unknown, and then only the broker tells.
+        if last.store_place == place and (place or self._read_id() in (None, last.broker_id)):
+            return None
+        contents: list[str] = []
+        with suppress(CeleriacError), closing(FlowContext(self._plan)) as flow:
+            contents += list_runnable_contents(flow)
+        # The error names the key from which the store's URL follows.
+        name: StoreName = "state" if self.url == self._plan.state else "coordination"
+        if is_inside_broker(self._plan, self.url):
+            name = "broker"
+            if list_queues_with_tasks(self._plan, self._timeout_s):
+                contents.append("queued tasks")
+        if not contents:
+            return None
+        return foreign_work_error(store_named(self._plan, name), ", ".join(contents))
+
+    @override
     def enter(self) -> None:
-        with suppress(CoordinationError, RecordsError), self._open() as store:
+        with suppress(CoordinationError, RecordsError), self.open() as store:
             while not self._try_to_enter(store):
                 pass
+
+    def open(self) -> closing[Coordination]:
+        """Connect to the store for the duration of a block."""
+        return closing(open_coordination(self.url, self._plan.folder, self._prefix))
 
     def renew(self, store: Coordination, reach_broker: Callable[[bool], object]) -> None:
         """Renew the entry, unless another occupant has just done so or it is another deployment's.
@@ -246,7 +288,7 @@ class ServerOccupancy(Occupancy):
     @override
     def forget_last_occupant(self) -> None:
         if self._read_entries().last is not None:
-            with self._open() as store:
+            with self.open() as store:
                 delete_document(store, self._last_key)
 
     @override
@@ -339,21 +381,18 @@ class ServerOccupancy(Occupancy):
             broker_url=_broker_url_of(self._plan),
             broker_prefix=prefix,
             broker_place=_place_of(self._plan.broker, prefix),
-            store_place=_place_of(self.url),
+            store_place=_place_of(self.url, self._prefix),
             environment=self._plan.environment,
             namespace=process_namespace(),
             pid=os.getpid(),
         )
-
-    def _open(self) -> closing[Coordination]:
-        return closing(open_coordination(self.url, self._plan.folder))
 
     def _read_entries(self) -> _Entries:
         """Return no occupants if the store is unavailable. This creates no tables."""
         try:
             with deadline(self._timeout_s):
                 if tables_exist(self.url, self._plan.folder):
-                    with self._open() as store:
+                    with self.open() as store:
                         return self._load_entries(store)
         except CeleriacError:
             note_unanswered(self._store.title)
@@ -373,17 +412,20 @@ class ServerOccupancy(Occupancy):
     def _shared_error(self, *, is_running: bool) -> OtherStore:
         if self._store.name == "state":
             return _shared_records_error(self._plan)
+        if self._store.name == "results":
+            return _shared_results_error(self._plan)
         return _shared_coordination_error(self._plan, is_running=is_running)
 
 
 def occupancy_of(plan: Plan, name: OccupiedStore, timeout_s: float = TIMEOUT_S) -> Occupancy:
     """Return this process's part in the occupancy of one of a plan's stores. This does not connect."""
-    if not _has_one_broker(plan):
+    store = store_named(plan, name)
+    if not _has_one_broker(plan) or (name == "results" and not _may_share_results(plan, store)):
         return Occupancy(plan, name, timeout_s)
-    file = sqlite_file(store_named(plan, name).url, plan.folder)
+    file = sqlite_file(store.url, plan.folder)
     if file is None:
         return ServerOccupancy(plan, name, timeout_s)
-    if name == "state":  # One directory's records serve whichever broker a developer tries.
+    if name != "coordination":  # One directory's files serve whichever broker a developer tries.
         return Occupancy(plan, name, timeout_s)
     return _FileOccupancy(plan, file, timeout_s)
 
@@ -413,6 +455,12 @@ def _has_one_broker(plan: Plan) -> bool:
     has_broker_per_app = plan.because == SET_BY_APP and any(pool.app for pool in plan.pools.values())
     keeps_notes = capabilities_of(plan.broker).transfers
     return keeps_notes and not (plan.brokers or has_failover or has_broker_per_app)
+
+
+def _may_share_results(plan: Plan, store: Store) -> bool:
+    """Return False for results that follow the broker, and for a backend that cannot keep an entry."""
+    is_derived = "results" in plan.beside_broker and store.url == default_results_url(plan.broker)
+    return can_have_identity(store) and not is_derived
 
 
 def _place_of(url: str, prefix: str = "") -> str:
@@ -451,6 +499,18 @@ def _shared_coordination_error(plan: Plan, *, is_running: bool) -> OtherStore:
         fix=f"for a separate deployment, set {separate}, and give it its own `state` too. If this broker replaces "
         "the other one, first run `celeriac move --to URL` with the old plan, or stop the old workers and "
         "run `celeriac move --forget` with this one",
+    )
+
+
+def _shared_results_error(plan: Plan) -> OtherStore:
+    return OtherStore(
+        "APP-902",
+        "these are the results of a deployment with another broker. Each deployment would read the other's result "
+        "for a schedule's run or a chosen task id.",
+        at=f"[celeriac].results, {redacted_url(plan.results)}",
+        fix='give this deployment its own, such as results = "redis://…/2" or "postgresql://…?schema=staging". If this '
+        "broker replaces the other one, first run `celeriac move --to URL` with the old plan, or stop the old "
+        "workers and run `celeriac move --forget` with this one",
     )
 
 
