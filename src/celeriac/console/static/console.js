@@ -266,17 +266,13 @@
     for (const section of all("details:has(.confirm[open])")) section.open = true;
   }
 
-  // The server acts once on the forms of one page id, so live updates must not change it. After the Back button, the
-  // page shows a newer state and gets a new id. Only a form that sends a task keeps the id of the first visit.
+  // The server acts once on the forms of one page id, so live updates must not change it. After the Back button, a
+  // click is a new request, so the page gets a new id.
   const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-  const isRevisit = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
-  const firstPageId = (isRevisit && history.state?.pageId) || randomId();
   let pageId = randomId();
-  history.replaceState({ pageId: firstPageId }, "");
   addEventListener("pageshow", ({ persisted }) => { if (persisted) pageId = randomId(); });
   document.addEventListener("submit", ({ target }) => {
-    const once = target.elements._once;
-    if (once) once.value = "sends" in once.dataset ? firstPageId : pageId;
+    if (target.elements._once) target.elements._once.value = pageId;
   });
 
   // The second click of a double click may land on the page that the first has loaded. See also console.css.
