@@ -584,6 +584,7 @@ def test_adoption_reports_a_cache_that_would_make_every_send_fail(place):
     done = place.celeriac("adopt", "-A", "shop")
 
     assert done.returncode == 1 and "PLAN-412" in done.stdout
+    assert "→" not in done.stdout.partition("PLAN-412")[2].splitlines()[0]
 
 
 def test_plan_takes_effect_in_a_django_site_and_a_lost_schedule_is_an_error(place):
