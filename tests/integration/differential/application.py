@@ -10,17 +10,15 @@ import os
 import signal
 import sys
 import threading
-import time
-from pathlib import Path
 
 from billiard.process import current_process
 from celery import Celery, Task, signals
 from celery.concurrency import prefork
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
+from effects import FOLDER, note, until
 from redis import Redis
 
 BROKER, FEATURES = os.environ["BROKER"], os.environ.get("FEATURES", "").split()
-FOLDER = Path(__file__).parent
 
 if "django" in FEATURES:
     os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
@@ -40,16 +38,6 @@ else:
     app = celeriac.create_app(FOLDER / "celeriac.toml")
 app.conf.update(worker_send_task_events=True, worker_lost_wait=1, worker_soft_shutdown_timeout=1)
 app.conf.update(json.loads(os.environ.get("SETTINGS", "{}")))
-
-
-def note(subject, text):
-    with (FOLDER / "notes").open("a") as file:
-        file.write(json.dumps([subject, text], default=repr) + "\n")
-
-
-def until(gate):
-    while not (FOLDER / f"gate-{gate}").exists():
-        time.sleep(0.02)
 
 
 def hold_gil(gate):

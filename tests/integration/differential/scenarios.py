@@ -14,7 +14,8 @@ import time
 import uuid
 
 import psutil
-from application import FOLDER, app, early, errback, late, observing, select, stored_state
+from application import app, early, errback, late, observing, select, stored_state
+from effects import FOLDER, notes, open_gate
 
 WITHIN_S = 90
 SEEN = {}
@@ -27,16 +28,6 @@ def eventually(condition):
             raise TimeoutError(f"after {json.dumps(SEEN, default=repr)}")
         time.sleep(0.02)
     return answer
-
-
-def notes(subject):
-    path = FOLDER / "notes"
-    lines = path.read_text().split("\n")[:-1] if path.exists() else []
-    return [text for about, text in map(json.loads, lines) if about == subject]
-
-
-def open_gate(name):
-    (FOLDER / f"gate-{name}").touch()
 
 
 class Worker:

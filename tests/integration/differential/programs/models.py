@@ -1,0 +1,6 @@
+from django.db import models
+
+
+class Order(models.Model):
+    name = models.TextField()
+    paid = models.IntegerField(default=0)
