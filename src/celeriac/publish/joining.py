@@ -1,27 +1,34 @@
 """Makes a send inside an open Django transaction a part of that transaction, as if it were in an `outbox()` block."""
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
+from celery import states
 from celery.result import ResultSet
 lazy from celery import Celery
 
 from celeriac.errors import SendingError
-from celeriac.internals.django import (
-    aliases_in_transaction,
-    call_after_commits,
-    is_in_test_transaction,
-    uncommitted_task_ids,
-)
+from celeriac.internals.django import connections_in_transaction, is_in_test_transaction, uncommitted_task_ids
 from celeriac.lazy_names import loaded_names
+from celeriac.message import TaskMessage
 from celeriac.publish.continuations import is_continuation
-from celeriac.publish.fallback import CURRENT_OUTBOX_BLOCK, OutboxMessageStore, is_in_outbox_block
+from celeriac.publish.fallback import (
+    COMMIT_ACTION,
+    CURRENT_OUTBOX_BLOCK,
+    OutboxMessageStore,
+    has_commit_hook,
+    is_in_outbox_block,
+)
 from celeriac.runtime import find_runtime
-lazy from celeriac.publish.outbox.django_transactions import OPEN_TRANSACTIONS
+from celeriac.system.forks import ProcessLocal
+lazy from celeriac.publish.outbox.django_transactions import OpenTransactions
 lazy from celeriac.system.threads import run_in_thread
 
 __dir__ = loaded_names(globals())
@@ -29,11 +36,16 @@ __dir__ = loaded_names(globals())
 #: The option of a call that says whether it waits for the open transactions.
 ON_COMMIT = "on_commit"
 _IS_SENDING_AT_ONCE: ContextVar[bool] = ContextVar("celeriac-at-once", default=False)
+#: For each app with a relay in this process, the function that lets it publish the rows of finished transactions.
+RELAY_WAITS: WeakKeyDictionary[Celery, Callable[[], None]] = WeakKeyDictionary()
+#: A view may show the state of a call that it has just sent. Reading it this often, for this long, is a wait.
+_POLLING_READS = 5
+_POLLING_S = 1.0
 
 
 def is_in_django_transaction() -> bool:
-    """Return whether this thread has an atomic block open, other than that of a `TestCase`."""
-    return "django.db" in sys.modules and bool(aliases_in_transaction())
+    """Return whether the caller has an atomic block open, other than that of a `TestCase`."""
+    return "django.db" in sys.modules and bool(connections_in_transaction())
 
 
 def joins_transaction(app: Celery, on_commit: object = None) -> bool:
@@ -42,14 +54,14 @@ def joins_transaction(app: Celery, on_commit: object = None) -> bool:
     if runtime is None or not is_in_django_transaction():
         return False
     if on_commit is None:
-        on_commit = runtime.sends_on_commit and not _IS_SENDING_AT_ONCE.get()
+        on_commit = runtime.plan.sending.on_commit and not _IS_SENDING_AT_ONCE.get()
     if not on_commit:
         return False
     if not is_in_test_transaction():
         return True
     # Django never commits in a `TestCase`. Only the outbox of Celeriac's test runner sees a block end.
     has_test_outbox = runtime.simulated_worker is not None and runtime.plan.outbox_url is not None
-    return has_test_outbox and len(aliases_in_transaction()) == 1
+    return has_test_outbox and len(connections_in_transaction()) == 1
 
 
 def defer_until_commit(app: Celery, action: Callable[[], object]) -> bool:
@@ -58,10 +70,11 @@ def defer_until_commit(app: Celery, action: Callable[[], object]) -> bool:
     Returns:
         False if there is no such transaction, or if its driver has no hook. The caller must then act at once.
     """
-    if not joins_transaction(app):
-        return False
-    call_after_commits(aliases_in_transaction(), using_block(None)(action))
-    return True
+    with choosing_transaction(app, None, {}):
+        block = CURRENT_OUTBOX_BLOCK.get()
+        if block is None or not has_commit_hook():
+            return False
+        return block.store_messages(app, [TaskMessage(using_block(None)(action), COMMIT_ACTION)])
 
 
 @contextmanager
@@ -85,7 +98,7 @@ def choosing_transaction(app: Celery, on_commit: object, call: Mapping[str, obje
         with sending_at_once(), using_block(None):
             yield
     elif not is_in_outbox_block() and joins_transaction(app, on_commit) and not is_continuation(call):
-        with using_block(OPEN_TRANSACTIONS):
+        with using_block(OpenTransactions()):
             yield
     else:
         yield
@@ -150,8 +163,44 @@ async def run_in_callers_thread[T](send: Callable[[], T]) -> T:
     return sent
 
 
+class _Transaction(Protocol):
+    @property
+    def is_active(self) -> bool: ...
+
+
+_thread = ProcessLocal(threading.local)
+
+
+def _ids_by_transaction() -> WeakKeyDictionary[_Transaction, set[str]]:
+    """Return the task ids that this thread has sent in each of its SQLAlchemy transactions."""
+    local = _thread.get()
+    if not hasattr(local, "ids"):
+        local.ids = WeakKeyDictionary()
+    ids: WeakKeyDictionary[_Transaction, set[str]] = local.ids
+    return ids
+
+
+def note_uncommitted(messages: Sequence[TaskMessage], transaction: _Transaction) -> None:
+    """Record that this thread must not wait for some calls while a SQLAlchemy transaction is active."""
+    _ids_by_transaction().setdefault(transaction, set()).update(
+        message.id for message in messages if message.is_task
+    )
+
+
+def _find_uncommitted_ids() -> Collection[str]:
+    found = uncommitted_task_ids() if is_in_django_transaction() else set()
+    for transaction, task_ids in _ids_by_transaction().items():
+        if transaction.is_active:
+            found |= task_ids
+    return found
+
+
 class CommittedResult:
     """An `AsyncResult` mixin that refuses to wait for a call of the caller's own open transaction."""
+
+    id: str
+    _reads_before_commit = 0
+    _first_read_at = 0.0
 
     def get(self, *args: object, **options: object) -> Any:
         """Wait for the task, and return its value or raise its exception."""
@@ -160,6 +209,22 @@ class CommittedResult:
         return base.get(*args, **options)
 
     wait = get
+
+    def _get_task_meta(self) -> Any:
+        uncommitted = _find_uncommitted_ids()
+        task_id = _find_awaited_id(self, uncommitted) if uncommitted else None
+        if task_id is None:
+            base: Any = super()
+            return base._get_task_meta()
+        self._reads_before_commit += 1
+        self._first_read_at = self._first_read_at or time.monotonic()
+        if (
+            self._reads_before_commit >= _POLLING_READS
+            and time.monotonic() - self._first_read_at > _POLLING_S
+        ):
+            raise _endless_wait_error(task_id)
+        # The backend may still have the result of an earlier call with this id.
+        return {"task_id": self.id, "status": states.PENDING, "result": None}
 
 
 class CommittedGroupResult:
@@ -172,21 +237,29 @@ class CommittedGroupResult:
         return base.iter_native(*args, **options)
 
 
-def _require_commit(result: Any) -> None:
-    if not is_in_django_transaction():
-        return
-    uncommitted = uncommitted_task_ids()
+def _require_commit(result: object) -> None:
+    if (task_id := _find_awaited_id(result, _find_uncommitted_ids())) is not None:
+        raise _endless_wait_error(task_id)
+
+
+def _find_awaited_id(result: Any, uncommitted: Collection[str]) -> str | None:
+    """Return the id of an uncommitted call without which a result can never be ready."""
     awaited = [result]
     while uncommitted and awaited:
         each = awaited.pop()
         if getattr(each, "id", None) in uncommitted:
-            raise SendingError(
-                "SEND-942",
-                "this call is sent only when the open transaction commits, so waiting for it here would never end.",
-                at=f"the result of {each.id}",
-                fix="wait after the atomic block, or send the call at once with apply_async(on_commit=False)",
-            )
+            return str(each.id)
         if isinstance(each, ResultSet):
             awaited += each.results or ()
         if getattr(each, "parent", None) is not None:
             awaited.append(each.parent)
+    return None
+
+
+def _endless_wait_error(task_id: str) -> SendingError:
+    return SendingError(
+        "SEND-942",
+        "this call is sent only when the open transaction commits, so waiting for it here would never end.",
+        at=f"the result of {task_id}",
+        fix="wait after the commit, or send the call at once with apply_async(on_commit=False)",
+    )

@@ -1,15 +1,16 @@
 """A call that is sent inside a Django transaction belongs to it, without `outbox()` and without a plan entry."""
 
 import sys
-from urllib.parse import urlsplit
 
 import pytest
 
 from applications.django_site import PLAN, TASKS, DjangoSite
 from celeriac.plan import read_plan
+from faults.refusing import AWAY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.sampled(one_in=4)]
 
+IMMEDIATE = 'DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}\n'
 POLICIES = """
 [tasks."shop.once"]
 unique = {}
@@ -75,22 +76,16 @@ for result in (*results, alerts):
     result.get(timeout=100)
 answer["continued"] = again.delay().get(timeout=100)
 """
-IN_THE_TRANSACTION = """
-from celery import current_app as app
-from django.db import connection, transaction
+BEFORE_THE_COMMIT = """
+from django.db import transaction
 from shop.tasks import pay
 
-def count():
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT count(*) FROM celeriac_outbox WHERE task IS NOT NULL")
-        return cursor.fetchone()[0]
-
 answer = []
-with transaction.atomic():
+with transaction.atomic(), pay.app.connection_for_write() as broker, broker.SimpleQueue("default") as queue:
     for send in (pay.delay, pay.delay_on_commit, lambda name: pay.apply_async([name], on_commit=False)):
-        before = count()
+        before = queue.qsize()
         send("ann")
-        answer.append(count() > before)
+        answer.append(queue.qsize() == before)
     transaction.set_rollback(True)
 """
 DIE_AT_THE_COMMIT = """
@@ -125,54 +120,38 @@ with transaction.atomic():
     writer.execute("ROLLBACK")
 answer.append(result.get(timeout=100))
 """
-FROM_A_COROUTINE = """
-import celeriac
-from asgiref.sync import async_to_sync
-from django.db import connection, transaction
-
-@celeriac.task
-def welcome(): ...
-
-with transaction.atomic(), connection.cursor() as cursor:
-    async_to_sync(welcome.adelay)()
-    answer = cursor.execute("SELECT task FROM celeriac_outbox WHERE task IS NOT NULL").fetchall()
-"""
-AROUND_HOOKS = """
-from contextlib import suppress
+WITHOUT_A_BROKER = """
+import atexit, django
+atexit.register(print, "the other exit handlers have run")
+django.setup()
 from django.db import transaction
-from celeriac.errors import SendingError
-from celeriac.publish.outbox import django_transactions
 from shop.tasks import pay
 
+with transaction.atomic():
+    pay.apply_async(["ann"], task_id="order-7")
+print("committed")
+"""
+POLLING = """
+import time
+from django.db import transaction
+from celeriac.errors import SendingError
+from shop.tasks import pay
+
+pay.backend.mark_as_done("report", "earlier")
 answer = []
-
-def send(app, alias, messages):
-    answer.extend(message.id for message in messages if message.is_task)
-    if messages[0].id == "refused":
-        raise ConnectionError
-
-django_transactions._send_committed = send
-with suppress(ZeroDivisionError), transaction.atomic():
-    transaction.on_commit(lambda: 1 / 0)
-    pay.apply_async(["ann"], task_id="first")
-    savepoint = transaction.savepoint()
-    pay.apply_async(["ann"], task_id="rolled back")
-    transaction.savepoint_rollback(savepoint)
-    pay.apply_async(["ann"], task_id="second")
-    transaction.savepoint_rollback(transaction.savepoint())
-try:
-    with transaction.atomic():
-        transaction.on_commit(lambda: answer.append("hook"))
-        pay.apply_async(["ann"], task_id="refused")
-except ConnectionError:
-    answer.append("raised")
-
-transaction.set_autocommit(False)
-try:
-    with transaction.atomic():
-        pay.delay("ann")
-except SendingError as error:
-    answer.append(error.code)
+with transaction.atomic():
+    pay.apply_async(["ann"], task_id="report")
+    transaction.set_rollback(True)
+answer.append(pay.AsyncResult("report").state)
+with transaction.atomic():
+    result = pay.apply_async(["ann"], task_id="report")
+    answer.append(result.state)
+    try:
+        while not result.ready():
+            time.sleep(0.05)
+    except SendingError as error:
+        answer.append(error.code)
+answer.append(pay.AsyncResult("report").state)
 """
 WITHOUT_AUTOCOMMIT = """
 from celery import current_app as app
@@ -191,38 +170,20 @@ for end in (transaction.rollback, transaction.commit):
     end()
 answer.append(result.get(timeout=100))
 """
-AFTER_A_CAUGHT_ERROR = """
-from contextlib import nullcontext, suppress
-from django.db import DataError, connections, transaction
-from celeriac.publish.outbox import django_transactions
-from shop.tasks import pay
-
-answer = []
-django_transactions._send_committed = lambda app, alias, sent: answer.extend(it.id for it in sent if it.is_task)
-
-def fail(block):
-    with suppress(DataError), block, connections["second"].cursor() as cursor:
-        cursor.execute("SELECT 1 / 0")
-
-for outcome, block in (("aborted", nullcontext()), ("recovered", transaction.atomic("second"))):
-    with transaction.atomic("second"):
-        pay.apply_async(["ann"], task_id=f"before, {outcome}")
-        pay.apply_async_on_commit(["ann"], task_id=f"on commit, {outcome}")
-        fail(block)
-        pay.apply_async(["ann"], task_id=f"after, {outcome}")
-"""
 SECOND_APP = """
 import celeriac
 from django.db import connection, transaction
 from shop.tasks import pay
 
+ROWS = "SELECT task FROM celeriac_outbox WHERE task IS NOT NULL"
+answer = []
 site = pay.app
 billing = celeriac.create_app("billing.toml")
 site.set_current()
-with transaction.atomic(), connection.cursor() as cursor:
+with transaction.atomic():
+    transaction.on_commit(lambda: answer.extend(task for task, in connection.cursor().execute(ROWS)))
     billing.send_task("billing.charge")
     pay.delay("ann")
-    answer = cursor.execute("SELECT task FROM celeriac_outbox WHERE task IS NOT NULL").fetchall()
 with billing.connection_for_read() as broker:
     answer.append(broker.SimpleQueue("default").get(timeout=60).headers["task"])
 """
@@ -279,8 +240,8 @@ app.autodiscover_tasks()
 """
 
 
-def open_site(project, *, is_migrated: bool) -> DjangoSite:
-    site = DjangoSite(project(plan=PLAN + POLICIES))
+def open_site(project, *, is_migrated: bool, settings: str = IMMEDIATE) -> DjangoSite:
+    site = DjangoSite(project(plan=PLAN + POLICIES), settings)
     site.project.write("shop/tasks.py", TASKS + MORE_TASKS)
     if is_migrated:
         site.migrate()
@@ -323,29 +284,29 @@ def test_a_call_outlives_a_sender_that_dies_at_the_commit(project):
 
 @pytest.mark.full
 def test_sending_does_not_make_a_sqlite_transaction_fail_after_it_has_read(project):
-    site = open_site(project, is_migrated=True)
+    site = open_site(project, is_migrated=True, settings="")
     site.project.write("shop/tasks.py", TASKS.replace(".update(is_paid=True)", ".count()") + MORE_TASKS)
     start_worker(site)
 
     assert site.ask(BESIDE_THE_RELAY, within=250) == [20, 20]
 
 
-@pytest.mark.full
-def test_a_call_in_memory_follows_savepoints_and_outlasts_a_failing_hook(project):
-    answer = open_site(project, is_migrated=False).ask(AROUND_HOOKS)
+def test_a_process_that_must_exit_without_sending_a_committed_call_fails(project):
+    plan = (
+        PLAN.replace("[celeriac]", f'[celeriac]\nbroker = "redis://{AWAY}/0"')
+        + '[sending]\ndeadline = "1s"\n'
+    )
+    done = DjangoSite(project(plan=plan)).project.run(sys.executable, "-c", WITHOUT_A_BROKER)
 
-    assert answer == ["first", "second", "refused", "hook", "raised", "SEND-900"]
+    assert done.stdout.splitlines() == ["committed", "the other exit handlers have run"]
+    assert "the committed shop.pay[order-7] is lost" in done.stderr
+    assert done.returncode == 1
 
 
-@pytest.mark.full
-def test_a_call_is_dropped_if_a_caught_error_turns_the_commit_into_a_rollback(project, postgres_server):
-    url = urlsplit(postgres_server.new_database())
-    second = {"NAME": url.path[1:], "USER": url.username, "HOST": url.hostname, "PORT": url.port}
-    settings = f"DATABASES['second'] = {{'ENGINE': 'django.db.backends.postgresql', **{second}}}\n"
-    site = DjangoSite(project(plan=PLAN), settings)
-    site.migrate()
+def test_an_uncommitted_call_with_a_reused_id_is_pending_and_cannot_be_polled(project):
+    answer = open_site(project, is_migrated=False).ask(POLLING)
 
-    assert site.ask(AFTER_A_CAUGHT_ERROR) == ["before, recovered", "on commit, recovered", "after, recovered"]
+    assert answer == ["SUCCESS", "PENDING", "SEND-942", "PENDING"]
 
 
 @pytest.mark.full
@@ -358,19 +319,14 @@ def test_a_call_belongs_to_a_manual_transaction_that_has_written(project):
 
 
 @pytest.mark.full
-def test_a_coroutine_sends_in_the_transaction_of_the_thread_that_awaits_it(project):
-    assert len(open_site(project, is_migrated=True).ask(FROM_A_COROUTINE)) == 1
-
-
-@pytest.mark.full
-@pytest.mark.parametrize(("sending", "joins"), [("", False), ("[sending]\non_commit = true\n", True)])
-def test_an_adopted_app_keeps_celerys_delay_until_its_plan_opts_in(project, sending, joins):
+@pytest.mark.parametrize(("sending", "joins"), [("", True), ("[sending]\non_commit = false\n", False)])
+def test_the_plan_decides_whether_delay_waits_although_the_site_has_its_own_app(project, sending, joins):
     site = DjangoSite(project(plan=PLAN + sending))
     site.project.write("site_of_test/celery.py", OWN_APP)
     site.project.write("site_of_test/__init__.py", "from .celery import app\n")
     site.migrate()
 
-    assert site.ask(IN_THE_TRANSACTION) == [joins, True, False]
+    assert site.ask(BEFORE_THE_COMMIT) == [joins, True, False]
 
 
 @pytest.mark.full
@@ -381,7 +337,7 @@ def test_a_second_app_does_not_write_to_the_sites_outbox(project, has_same_name)
     plan = f'[celeriac]\nname = "{name}"\nbroker = "sqlite:///billing.db"\n[queues.default]\n'
     site.project.write("billing.toml", plan)
 
-    assert site.ask(SECOND_APP) == [["shop.pay"], "billing.charge"]
+    assert site.ask(SECOND_APP) == ["shop.pay", "billing.charge"]
 
 
 @pytest.mark.full

@@ -96,7 +96,7 @@ def test_lease_is_renewed_until_its_holder_vanishes(
         query = "SELECT trouble FROM celeriac.celeriac_staged"
         lease = observer.execute(query).fetchone()
         eventually(lambda: observer.execute(query).fetchone() != lease)
-        monkeypatch.setattr(leases.RowLeases, "_renew", lambda *_: None)
+        monkeypatch.setattr(leases.RowLeases, "renew", lambda *_: None)
         eventually(lambda: lockable_rows(second) == [1])
 
 

@@ -24,6 +24,7 @@ class Shop:
 
     def __init__(self, url, folder, plan_url=None):
         self.engine = create_engine(url.replace("postgresql:", "postgresql+psycopg:"), poolclass=NullPool)
+        self.sent = []
         sending = Sending(outbox=Outbox(database=plan_url or url))
         self.app = celeriac.create_app(celeriac.Plan(name="shop", folder=folder, sending=sending))
 
@@ -44,7 +45,10 @@ class Shop:
             return sorted(connection.scalars(text(query)))
 
     def tasks(self, schema="public"):
-        return self.column(f"SELECT task_id FROM {schema}.celeriac_outbox")
+        """Return the committed tasks: those that a session has sent, and those that are waiting for a relay."""
+        self.sent += [message.headers["id"] for message in take_all(self.app)]
+        rows = self.column(f"SELECT task_id FROM {schema}.celeriac_outbox")
+        return sorted({*rows, *self.sent}) if schema == "public" else rows
 
     def orders(self):
         return self.column("SELECT name FROM orders")
@@ -96,7 +100,7 @@ def test_adelay_does_not_outlast_a_transaction_that_rolls_back(shop):
             await sending
 
     asyncio.run(place_orders(create_async_engine(shop.engine.url, poolclass=NullPool)))
-    assert shop.tasks() == take_all(shop.app) == []
+    assert shop.tasks() == []
 
 
 def test_async_connection_writes_in_statement_order(shop):

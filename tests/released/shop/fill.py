@@ -10,7 +10,6 @@ from pathlib import Path
 import shop_tasks as tasks
 import sqlalchemy
 from celery import chord
-from sqlalchemy.orm import Session
 
 import celeriac
 
@@ -194,14 +193,13 @@ def store_outbox_tasks():
     metadata = sqlalchemy.MetaData()
     celeriac.outbox_table(metadata)
     metadata.create_all(engine)
-    session = Session(engine)
-    with celeriac.outbox(session):
+    connection = engine.connect()
+    with celeriac.outbox(connection):
         send(tasks.plain, "outbox", 0)
         send(tasks.serial, "outbox", 0)
         send(tasks.joined, "outbox", 0)
-    session.flush()
-    # The session's own commit would send the tasks.
-    session.connection().connection.commit()
+    # SQLAlchemy's own commit would send the tasks.
+    connection.connection.commit()
 
 
 STAGES = {

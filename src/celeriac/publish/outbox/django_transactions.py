@@ -1,99 +1,120 @@
-"""Holds the calls that are sent in Django's open transactions, without an `outbox()` block.
+"""Makes sends wait for Django's open transactions, and insures them in the last of those to commit."""
 
-They are written to the outbox if that is in the only open transaction. Otherwise they wait in memory for the last
-commit, because a row could be committed although another transaction rolls back.
-"""
-
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from celery import Celery
-from django.db import OperationalError, transaction
+lazy from django.db import connections
 
-from celeriac.errors import SendingError
 from celeriac.internals.django import (
-    aliases_in_transaction,
     call_after_commits,
-    is_committed_manually,
+    connections_in_transaction,
     mark_as_uncommitted,
     uncommitted_schedules,
 )
+from celeriac.lazy_names import loaded_names
 from celeriac.message import TaskMessage
-from celeriac.publish.fallback import SCHEDULE_CHANGE
-from celeriac.publish.joining import using_block
-from celeriac.publish.outbox.context_manager import TransactionMessageStore, belongs_in_outbox
-from celeriac.publish.outbox.transactions import DjangoTransaction, find_django_outbox
+from celeriac.plan.postgres import parse_url
+from celeriac.publish.fallback import belongs_to_transaction
+from celeriac.publish.outbox.committing import PendingSend, insure, to_hook
+from celeriac.publish.outbox.databases import DJANGO
+from celeriac.publish.outbox.destination import CallerConnection
+from celeriac.publish.outbox.table import KINDS
+from celeriac.publish.outbox.transactions import execute_on_cursor
 from celeriac.runtime import runtime_of
 
+__dir__ = loaded_names(globals())
 
-class _OpenTransactions:
-    """An `OutboxMessageStore` for whichever transactions the sending thread has open."""
+#: What is known about each database, by its alias and its address.
+_lookups: dict[tuple[str, ...], dict[Any, Any]] = {}
+
+
+class OpenTransactions:
+    """An `OutboxMessageStore` for the caller's open transactions. Without any, a send counts as committed."""
 
     is_open = True
+    has_hook = True
 
     @property
     def schedules(self) -> Mapping[str, Any]:
+        """The state that each stored schedule which the transactions have changed will have, by name."""
         return uncommitted_schedules()
 
     def note_schedule(self, name: str, state: object) -> None:
+        """Record the state that a stored schedule will have after the commit."""
         mark_as_uncommitted(schedules={name: state})
 
     def store_messages(self, app: Celery, messages: Sequence[TaskMessage]) -> bool:
         """Hold messages until the transactions commit, or return False if they must be published immediately."""
-        aliases = aliases_in_transaction()
-        if not aliases or not all(belongs_in_outbox(app, message) for message in messages):
+        if not self.is_open or not all(belongs_to_transaction(app, message) for message in messages):
             return False
-        outbox_alias = find_django_outbox(app, aliases)
-        if manual := list(filter(is_committed_manually, aliases)):
-            if aliases != [outbox_alias]:
-                raise _manual_transaction_error(manual[0])
-            with transaction.atomic(manual[0]):  # Django accepts hooks only in an atomic block.
-                return _store(app, manual[0], messages)
-        if aliases == [outbox_alias]:
-            try:
-                return _store(app, aliases[0], messages)
-            except OperationalError as error:
-                # SQLite does not let a transaction that has only read wait for another writer.
-                if not str(getattr(error.__cause__, "sqlite_errorname", "")).startswith("SQLITE_BUSY"):
-                    raise
-        call_after_commits(
-            aliases, partial(_send_committed, app, outbox_alias, list(messages)), is_first=True
-        )
-        mark_as_uncommitted({message.id for message in messages if message.is_task})
+        in_transaction = connections_in_transaction()
+        if task_ids := {message.id for message in messages if message.is_task}:
+            mark_as_uncommitted(task_ids)
+        runtime = runtime_of(app)
+        # The outbox of a test follows the atomic blocks of one database.
+        is_followed = len(in_transaction) <= 1 and all(each.in_atomic_block for each in in_transaction)
+        if runtime.simulated_worker is not None and runtime.plan.outbox_url and is_followed:
+            connection = in_transaction[0] if in_transaction else connections["default"]
+            runtime.simulated_worker.hold_until_commit(connection, messages)
+        elif in_transaction:
+            call_after_commits(in_transaction, to_hook(app, messages), _insuring)
+        else:
+            to_hook(app, messages)()
         return True
 
 
-OPEN_TRANSACTIONS = _OpenTransactions()
+@contextmanager
+def _insuring(connection: Any, hooks: Sequence[object]) -> Iterator[None]:
+    sends = [hook for hook in hooks if isinstance(hook, PendingSend)]
+    try:
+        for app in {send.app for send in sends}:
+            if _can_insure(connection, app):
+                _insure(connection, app, hooks)
+        yield
+    except BaseException:
+        for send in sends:
+            send.abandon()
+        raise
 
 
-def _manual_transaction_error(alias: str) -> SendingError:
-    return SendingError(
-        "SEND-900",
-        "this call cannot wait for the open transaction. With autocommit off, that needs the outbox's table in the "
-        "same database, and no transaction on another.",
-        at=f'settings.DATABASES["{alias}"]',
-        fix="send it after transaction.commit(), or at once with apply_async(on_commit=False), or run "
-        "`manage.py migrate` if the table is missing",
-    ).ending_with("Nothing was sent.")
+def _can_insure(connection: Any, app: Celery) -> bool:
+    """Return whether a connection may reach the app's outbox, and whether using that cannot harm the site."""
+    runtime = runtime_of(app)
+    url = runtime.plan.outbox_url
+    if url is None or runtime.simulated_worker is not None or connection.vendor not in KINDS:
+        return False
+    if url.startswith(DJANGO) and connection.alias != (parse_url(url).django_alias or "default"):
+        return False
+    if connection.vendor != "sqlite":
+        return True
+    if connection.is_in_memory_db():
+        return False
+    # In this mode, a transaction that has read fails at once if it meets another writer, such as a row's deletion.
+    mode = connection.settings_dict["OPTIONS"].get("transaction_mode") or "DEFERRED"
+    return mode.upper() != "DEFERRED" or runtime.plan.sending.outbox is not None
 
 
-def _store(app: Celery, alias: str, messages: Sequence[TaskMessage]) -> bool:
-    return TransactionMessageStore(DjangoTransaction(alias)).store_messages(app, messages)
+def _insure(connection: Any, app: Celery, hooks: Sequence[object]) -> None:
+    address = tuple(str(connection.settings_dict.get(key)) for key in ("HOST", "PORT", "NAME"))
+
+    def execute(statement: str, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        with connection.cursor() as cursor:
+            return execute_on_cursor(cursor, statement, values)
+
+    caller = CallerConnection(
+        connection.vendor,
+        connection.alias,
+        f'settings.DATABASES["{connection.alias}"]',
+        partial(_fetch_row, connection),
+        _lookups.setdefault((connection.alias, *address), {}),
+    )
+    insure(app, hooks, caller, execute)
 
 
-def _send_committed(app: Celery, outbox_alias: str | None, messages: list[TaskMessage]) -> None:
-    if outbox_alias is None or not _store(app, outbox_alias, messages):
-        with using_block(None):
-            _send_without_outbox(app, messages)
-    if (simulated := runtime_of(app).simulated_worker) is not None:
-        simulated.on_release()
-
-
-def _send_without_outbox(app: Celery, messages: list[TaskMessage]) -> None:
-    apply_change = runtime_of(app).change_schedule
-    if apply_change is not None and messages[0].content_type == SCHEDULE_CHANGE:
-        apply_change(app, messages[0].body)
-        return
-    with app.producer_or_acquire() as publisher:
-        publisher.send_committed(messages)
+def _fetch_row(connection: Any, query: str) -> Any:
+    with connection.cursor() as cursor:
+        cursor.execute(query)
+        return cursor.fetchone()

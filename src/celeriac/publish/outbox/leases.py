@@ -19,6 +19,7 @@ from sqlalchemy import (
     Update,
     case,
     cast,
+    delete,
     func,
     or_,
     select,
@@ -58,6 +59,8 @@ class RowLeases:
         self._is_own = table.c.trouble.endswith(suffix)
         self._lease = func.concat(_PREFIX, _NOW + LEASE_S, suffix)
         self.unshared: set[int] = set()
+        #: The lease for a row that its sender inserts.
+        self.sql = f"concat('{_PREFIX}', extract(epoch FROM clock_timestamp()) + {LEASE_S}, '{suffix}')"
         # A renewal and a release could otherwise deadlock on the rows.
         self._lock = threading.Lock()
 
@@ -81,7 +84,7 @@ class RowLeases:
         changes: list[Executable] = []
         interval_s = LEASE_S / 4
         renewal = BackgroundLoop(
-            "outbox-lease", lambda: self._renew(ids), interval_s, first_delay_s=interval_s
+            "outbox-lease", lambda: self.renew(ids), interval_s, first_delay_s=interval_s
         )
         # No thread can be started while the interpreter is shutting down, which takes less than a lease.
         with suppress(RuntimeError):
@@ -98,6 +101,17 @@ class RowLeases:
                     connection.execute(change)
                 connection.commit()
 
+    def settle(self, sent: Sequence[int], unsent: Sequence[int]) -> set[int]:
+        """Delete and release rows that were inserted with a lease. Return the deleted ones that nobody took over."""
+        ids = self._table.c.id
+        with self._lock, self._connect() as connection:
+            deletion = delete(self._table).where(ids.in_(sent)).returning(ids, self._is_own)
+            deleted = connection.execute(deletion).all()
+            if unsent:
+                connection.execute(self._update(unsent).where(self._is_own).values(trouble=None))
+            connection.commit()
+        return {row_id for row_id, is_own in deleted if is_own}
+
     def commit_change(self, change: Executable) -> None:
         """Change leased rows now. A row that this deletes counts as shared afterwards."""
         with self._lock, self._connect() as connection:
@@ -108,7 +122,8 @@ class RowLeases:
         query = select(self._table.c.id).where(self._table.c.id.in_(ids), condition)
         return set(connection.scalars(query.with_for_update()))
 
-    def _renew(self, ids: Sequence[int]) -> None:
+    def renew(self, ids: Sequence[int]) -> None:
+        """Extend this holder's leases."""
         with self._lock, self._connect() as connection:
             self._set_lease(connection, ids, self._is_own)
 
