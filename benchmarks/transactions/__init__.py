@@ -1,0 +1,1 @@
+"""A Django transaction on PostgreSQL that sends a task. `python -m benchmarks.transactions` measures it."""
