@@ -60,14 +60,18 @@ class Descendants:
 
     def count(self, history: History, generation: Sequence[Progress]) -> None:
         """Count the descendants of the tasks that have these checkpoints."""
+        self.count_in_journals(history, generation)
+        may_lack_some = self._has_loop or self._has_old_call
+        if may_lack_some and (recorded := count_recorded(history, self._task_id, self._counted)):
+            self.counts.update(recorded)
+            self.is_exact = False
+
+    def count_in_journals(self, history: History, generation: Sequence[Progress]) -> None:
+        """Like `count`, without the descendants that only the history knows."""
         while calls := list(self._calls_in(generation)):
             self._has_grandchildren |= bool(self.counts)
             generation = list(self._read_checkpoints(self._count_children(history, calls)))
         if self._has_old_call and self._has_grandchildren:
-            self.is_exact = False
-        may_lack_some = self._has_loop or self._has_old_call
-        if may_lack_some and (recorded := count_recorded(history, self._task_id, self._counted)):
-            self.counts.update(recorded)
             self.is_exact = False
 
     def _calls_in(self, generation: Iterable[Progress]) -> Iterator[StepProgress]:
