@@ -7,8 +7,8 @@ import celeriac
 from shop.models import Order
 
 
-@celeriac.task(bind=True)
-def export_orders(self, user_id):
+@celeriac.task
+def export_orders(user_id):
     orders = Order.objects.filter(user_id=user_id).order_by("pk")
     total = celeriac.step("count", orders.count)
     folder = celeriac.step_key("folder")
@@ -19,11 +19,9 @@ def export_orders(self, user_id):
     def write(batch):
         text = "".join(f"{order.pk},{order.cents}\n" for order in batch)
         storage.put(f"{folder}/parts/{batch[0].pk:020}", text)
-        done = orders.filter(pk__lte=batch[-1].pk).count()
-        self.update_state(state="PROGRESS", meta={"done": done, "total": total})
 
     with celeriac.on_cancel("clean-up", storage.delete, folder):
-        celeriac.for_each("orders", read, write, key=lambda order: order.pk, batch=500)
+        celeriac.for_each("orders", read, write, key=lambda order: order.pk, batch=500, total=total)
         celeriac.step("join", storage.join, f"{folder}/parts", f"{folder}/orders.csv")
         celeriac.step("delete-parts", storage.delete, f"{folder}/parts")
     return {"file": f"{folder}/orders.csv"}
@@ -44,8 +42,10 @@ def start(request):
 
 def status(request):
     result = own_export(request)
-    info = result.info
-    return JsonResponse({"state": result.state, "info": info if isinstance(info, dict) else None})
+    info = result.result if result.successful() else None
+    if not result.ready() and (progress := celeriac.Operator(result.app).progress(result.id)):
+        info = {"done": progress.done, "total": progress.total}
+    return JsonResponse({"state": result.state, "info": info})
 
 
 @require_POST

@@ -53,7 +53,7 @@ class ExportTests(RecipeTest):
         self.client.post("/export/start")
         with after_first_part(lambda: seen.append(self.status())):
             self.celeriac.run()
-        assert seen == [{"state": "PROGRESS", "info": {"done": 500, "total": 1200}}]
+        assert [status["info"] for status in seen] == [{"done": 500, "total": 1200}]
 
     def test_a_cancelled_export_cleans_up_and_can_start_again(self):
         def cancel_and_start():

@@ -45,7 +45,7 @@ def show_import(job: str) -> dict[str, object]:
     progress = celeriac.Operator(import_all.app).progress(job)
     if progress is None:
         return {"state": result.state}
-    return {"state": result.state, "done": progress.succeeded + progress.failed, "total": progress.total}
+    return {"state": result.state, "done": progress.done, "total": progress.total}
 
 
 @router.delete("/imports/{job}")
