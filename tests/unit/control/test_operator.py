@@ -80,7 +80,7 @@ def test_failed_tasks_are_in_the_history_and_can_be_replayed_or_discarded(projec
     worker = operator.workers()[0]
     operator.drain(worker)
     with closing(AuditLog(app.celeriac.plan.state, shop.folder)) as audit:
-        assert audit.latest_successful_action("drain", f"worker {worker}")
+        assert ("drain", f"worker {worker}", False) in [(it.verb, it.about, it.failed) for it in audit.find()]
 
 
 @pytest.fixture
@@ -157,7 +157,7 @@ def test_a_schedule_is_run_now_and_skipped(harness):
     assert harness.app.AsyncResult(task_id).get() == ["all", 1]
     skipped = operator.skip_schedule("daily")
     assert skipped > datetime.now(UTC)
-    assert (operator.unskip_schedule("daily"), audited(harness)) == ([skipped], {"run", "skip"})
+    assert (operator.unskip_schedule("daily"), audited(harness)) == ([skipped], {"run", "skip", "unskip"})
 
 
 #: The methods that do the work of each command.
