@@ -195,7 +195,7 @@ METHODS = {
 #: The commands without a method, by the reason.
 WITHOUT_METHOD = {
     "It works on the project's files.": (
-        "init", "new", "adopt", "tutorial", "completion", "check", "plan", "render", "keys new",
+        "init", "new", "adopt", "tutorial", "guide", "completion", "check", "plan", "render", "keys new",
     ),
     "It starts or inspects this host's processes.": (
         "up", "restart", "worker", "beat", "recorder", "notifier", "console", "metrics", "flower", "probe", "release",
