@@ -18,6 +18,7 @@ _RETRY_REASON = "celery.retry.reason"
 
 def seal_spans(plan: Plan) -> None:
     """Wrap the SDK before the first task that follows its import, if the plan can encrypt."""
+    signals.task_prerun.disconnect(_wrap_imported_sdk)
     if plan.security.keys:
         signals.task_prerun.connect(_wrap_imported_sdk, weak=False)
 
