@@ -92,9 +92,7 @@ def look_around() -> None:
     print(
         f"\n{letters} emails are in {data}/mail, the card in {data}/images and the rows in {data}/assistant.db."
     )
-    print(
-        f"The broker is {celery_app.conf.broker_url.partition('://')[0]}. Next: make services, make up, make flower.\n"
-    )
+    print(f"The broker is {celery_app.conf.broker_url.partition('://')[0]}. Next: make up\n")
 
 
 if __name__ == "__main__":

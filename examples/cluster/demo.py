@@ -10,7 +10,7 @@ from catalogue.data import Trend, forecast
 from catalogue.orders import confirm
 from catalogue.workflow import refresh
 from celery.result import AsyncResult, ResultSet
-from redis import Redis
+from redis import RedisCluster
 
 from celeriac import NotSent, create_app
 
@@ -39,7 +39,7 @@ def main() -> int:
 
 
 def send(number: int) -> AsyncResult:
-    """Send an order, retrying while its queue's master is unavailable."""
+    """Send an order, retrying until its queue has a master and a replica. Confirming an order twice is harmless."""
     while True:
         try:
             return confirm.delay(f"order-{number}", "gear-20", 1 + number % 3)
@@ -48,10 +48,11 @@ def send(number: int) -> AsyncResult:
 
 
 def kill_a_master() -> None:
-    """Kill the cluster's first server with SIGKILL, to simulate a crash."""
+    """Kill the master that holds the queue of orders with SIGKILL, to simulate a crash."""
     first = urlsplit(os.environ["BROKER_URL"].partition(";")[0])
-    with Redis(host=first.hostname or "", port=first.port or 0) as server:
-        os.kill(server.info("server")["process_id"], signal.SIGKILL)
+    with RedisCluster(host=first.hostname or "", port=first.port or 0) as cluster:
+        master = cluster.get_node_from_key("{high_priority_queue}")
+        os.kill(cluster.info("server", target_nodes=master)["process_id"], signal.SIGKILL)
 
 
 if __name__ == "__main__":

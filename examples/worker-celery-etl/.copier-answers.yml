@@ -16,8 +16,8 @@ _digests:
   "AGENTS.md": 782362e3227e1e257d8bed706c43b42f0b4c95eb
   "Dockerfile": cee76224276ae43ac0b9d4008df0e8caf66fd3bf
   "Makefile": 5e72bf2b089eefd960f78ac038426f7271ebfe91
-  "README.md": 6856e29688bb75103d1f2dadd95e1bf165832dd2
-  "celeriac.toml": bc26cd394ecb8169b5a5946a3ddd41675b43750a
+  "README.md": 17cdbdae972a4995b237029ccdbed8eeaff54249
+  "celeriac.toml": 1c731b946aa9ea7d2e785b85c201604d669a2cba
   "demo/__init__.py": 0763266599257e49e631aeced675a26c7ee8bc0e
   "demo/__main__.py": 8af4079bb70e5fb18e4501dcc60950136b09301b
   "demo/screen.py": d10349afa8375d07e3d23df4ddfe90e46355d4dd

@@ -56,11 +56,22 @@ def test_a_supplier_is_asked_again_after_one_two_and_four_minutes(plan):
     assert delays == [timedelta(minutes=1), timedelta(minutes=2), timedelta(minutes=4)]
 
 
+def test_five_failures_stop_the_requests_for_a_minute(plan):
+    breaker = policy_for(plan, "catalogue.sync.fetch").breaker
+    assert (breaker.failures, breaker.cool_down) == (5, timedelta(minutes=1))
+
+
+def test_forecasts_are_kept_for_an_hour_and_checks_not_at_all(plan):
+    assert policy_for(plan, "catalogue.data.forecast").results.expires == timedelta(hours=1)
+    assert policy_for(plan, "catalogue.monitoring.check").results.ignore
+
+
 def test_celery_is_told_to_lose_nothing(plan):
     conf = create_app(plan).conf
     assert (conf.task_acks_late, conf.task_reject_on_worker_lost) == (True, True)
     assert (conf.broker_connection_retry_on_startup, conf.broker_connection_max_retries) == (True, 10)
     assert conf.broker_heartbeat == 30
+    assert plan.celery["broker_transport_options"] == {"wait_replicas": 1}
     assert (conf.result_expires, conf.result_compression) == (timedelta(days=7).total_seconds(), "gzip")
     assert (conf.task_serializer, list(conf.accept_content)) == ("json", ["json"])
 

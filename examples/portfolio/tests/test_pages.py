@@ -26,6 +26,7 @@ def test_a_message_is_told_of_once_it_is_committed(celeriac_sent: Any) -> None:
     message = ContactMessage.objects.get()
     celeriac_sent.one("apps.main.tasks.send_notification", args=(message.pk,), queue="high_priority")
     assert [each.to for each in mail.outbox] == [["owner@portfolio.example"], ["grace@example.org"]]
+    assert "from the IP address 127.0.0.1" in mail.outbox[0].body
 
 
 def test_a_form_that_is_wrong_sends_nothing(celeriac_sent: Any) -> None:

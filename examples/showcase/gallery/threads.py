@@ -7,8 +7,8 @@ from typing import Any
 from celeriac import Hooks, Run
 
 logger = logging.getLogger(__name__)
-#: Celeriac uses the second to put a timeout on some requests. It then sleeps, and exits after a minute.
-_ALLOWED = ("MainThread", "celeriac-call")
+#: Celeriac's own daemon threads enforce timeouts, such as the time limit of a blocked SQL statement. They run no task.
+_CELERIAC_PREFIX = "celeriac-"
 
 
 class OneThread(Hooks):
@@ -24,6 +24,7 @@ class OneThread(Hooks):
         self._look(run)
 
     def _look(self, run: Run) -> None:
-        more = [each.name for each in threading.enumerate() if each.name not in _ALLOWED]
+        others = [each.name for each in threading.enumerate() if each is not threading.main_thread()]
+        more = [name for name in others if not name.startswith(_CELERIAC_PREFIX)]
         if more:
             logger.error("thread rule broken by %s[%s]: %s", run.task, run.task_id, ", ".join(more))

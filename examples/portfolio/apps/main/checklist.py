@@ -120,7 +120,7 @@ def retries_work() -> str:
         # Restore the action, so that the retry succeeds.
         action.pk = key
         action.save(force_insert=True)
-    return f"{error}: will be retried, and then succeed"
+    return f"{error}: a retry is scheduled"
 
 
 def routes_hold() -> str:

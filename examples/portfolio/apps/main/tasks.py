@@ -9,9 +9,11 @@ from apps.main.results import CachedResult
 
 
 @celeriac.task
-def send_notification(message_id: int, channels: Sequence[str] = notifications.CHANNELS) -> list[str]:
+def send_notification(
+    message_id: int, channels: Sequence[str] = notifications.CHANNELS, ip_address: str = "unknown"
+) -> list[str]:
     """Send emails about a contact message, and return the channels that this run notified."""
-    return notifications.notify(message_id, channels)
+    return notifications.notify(message_id, channels, ip_address)
 
 
 @celeriac.task

@@ -44,7 +44,7 @@ def contact(request: HttpRequest) -> HttpResponse:
     form = ContactForm(request.POST or None)
     if request.method == "POST" and form.is_valid():
         message = form.save()
-        send_notification.delay_on_commit(message.pk)
+        send_notification.delay_on_commit(message.pk, ip_address=request.META["REMOTE_ADDR"])
         messages.success(request, "Your message has arrived. Check your email.")
         return redirect("contact")
     return render(request, "main/contact.html", {"form": form})

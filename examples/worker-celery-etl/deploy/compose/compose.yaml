@@ -17,6 +17,7 @@ x-environment: &environment
   FLOWER_ADDRESS: ${FLOWER_ADDRESS:-} # [flower].address
   FLOWER_BASIC_AUTH: ${FLOWER_BASIC_AUTH:-} # [flower].auth
   LOG_FORMAT: ${LOG_FORMAT:-} # [logs].format
+  CONSOLE_AUTH: ${CONSOLE_AUTH:-} # [console].auth
   USERS_API_URL: ${USERS_API_URL:?set it in .env} # [deploy].variables
   DATABASE_URL: ${DATABASE_URL:?set it in .env} # [deploy].secrets
   REPORTS_DIR: null # [deploy].optional
@@ -200,6 +201,33 @@ services:
     ports: [127.0.0.1:9540:9540] # localhost only; use a reverse proxy for remote access
     healthcheck:
       test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:9540/health/live', timeout=3)\""]
+      interval: 10s
+      timeout: 5s
+      start_period: 30s
+    logging: *logging
+    deploy:
+      replicas: 1
+  # [console] needs auth or oidc, or it admits only the token in its log.
+  console:
+    image: worker-celery-etl:latest
+    command: [celeriac, console, --address, 0.0.0.0:5580]
+    environment: *environment
+    init: true # reaps orphaned processes
+    restart: unless-stopped
+    stop_grace_period: 15s # 10s grace period, plus 5s
+    read_only: true
+    tmpfs: [/tmp]
+    cap_drop: [ALL]
+    security_opt: [no-new-privileges:true]
+    volumes: [state:/app/.celeriac, data:/app/data, reports:/app/reports, models:/app/models]
+    depends_on:
+      redis:
+        condition: service_healthy
+      postgres:
+        condition: service_healthy
+    ports: [127.0.0.1:5580:5580] # localhost only; use a reverse proxy for remote access
+    healthcheck:
+      test: [CMD-SHELL, "python -c \"import urllib.request as u; u.urlopen('http://127.0.0.1:5580/health', timeout=3)\""]
       interval: 10s
       timeout: 5s
       start_period: 30s

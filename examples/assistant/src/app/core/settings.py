@@ -35,7 +35,11 @@ class Settings:
 
 def settings() -> Settings:
     """Read the settings from the environment."""
-    say = os.environ.get
+
+    def say(name: str, default: str) -> str:
+        # `celeriac render env` adds empty variables to .env.
+        return os.environ.get(name) or default
+
     return Settings(
         data=Path(say("ASSISTANT_DATA", "data")),
         # The application shares a database with Celeriac's task history.
