@@ -18,8 +18,10 @@ from django.conf import settings
 from django.core.management import call_command
 from django.db import connection, transaction
 
+from benchmarks.transactions import ship
+
 _WARM_UP = 50
-_MEASURED = 400
+_MEASURED = 250
 
 
 def set_up_site() -> Celery:
@@ -64,11 +66,7 @@ def main(method: str) -> None:
     """Print what a call adds to a transaction."""
     app = set_up_site()
 
-    @app.task(name="site.ship", ignore_result=True)
-    def ship(number: int) -> None:
-        """Do nothing."""
-
-    send = getattr(ship, method)
+    send = getattr(app.task(ship, ignore_result=True), method)
     measure(send, _WARM_UP)
     alone_ms, alone_cpu_ms = measure(lambda _: None, _MEASURED)
     total_ms, cpu_ms = measure(send, _MEASURED)

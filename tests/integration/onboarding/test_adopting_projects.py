@@ -213,6 +213,7 @@ def test_a_django_namespace_is_read_through_its_own_settings(place):
     plan = read_plan(place.folder / "celeriac.toml")
     assert plan.pools["unread"].replicas == 0  # nobody reads "shop", to which its tasks go
     assert plan.pools["unread"].queues == ("shop",)
+    assert not plan.sending.on_commit
     assert {"ADOPT-101", "ADOPT-104", "ADOPT-140", "ADOPT-156"} <= set(codes(said))
     checked = place.celeriac("check")
     assert checked.returncode == 0, checked.stdout + checked.stderr
