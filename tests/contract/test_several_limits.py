@@ -10,7 +10,7 @@ from celeriac import Batch, Operator, Policy, send_many
 from celeriac.control.explaining.why import explain
 from celeriac.coordination.permits import ConcurrencyPermitRequest
 from celeriac.errors import AppError
-from celeriac.plan import SharedLimit
+from celeriac.plan import SharedLimit, Unique, check
 from celeriac.tasks.policy import apply_policies_to_all_tasks
 from support.waiting import eventually
 
@@ -62,17 +62,21 @@ def route():
     return "sqlite"
 
 
+def stores_of_route(request, route):
+    if route == "redis":
+        (server := request.getfixturevalue("redis_server")).flush()
+        return [server.database(9)] * 2
+    if route == "postgres":
+        return [request.getfixturevalue("postgres_server").new_database()] * 2
+    return ["sqlite:///store.db", "sqlite:///broker.db?durability=relaxed"]
+
+
 @pytest.fixture
 def open_calls(request, route, tmp_path, monkeypatch):
     monkeypatch.setattr("celeriac.control.policies.limits.READ_EVERY_S", 0)
 
     def open_(limits, other=(), **policy) -> Calls:
-        stores = ["sqlite:///store.db", "sqlite:///broker.db?durability=relaxed"]
-        if route == "redis":
-            (server := request.getfixturevalue("redis_server")).flush()
-            stores = [server.database(9)] * 2
-        elif route == "postgres":
-            stores = [request.getfixturevalue("postgres_server").new_database()] * 2
+        stores = stores_of_route(request, route)
         tasks = {"work": Policy(limit=tuple(limits), **policy), "other": Policy(limit=other or None)}
         calls = Calls(tmp_path, *stores, tasks=tasks, limits=limits)
         request.addfinalizer(calls.close)
@@ -242,3 +246,25 @@ def test_a_task_without_one_value_of_a_key_is_refused(open_calls, function, poli
     calls.task(function, policy=Policy(limit="api", **policy))
     with pytest.raises(AppError, match=code):
         apply_policies_to_all_tasks(calls.app)
+
+
+@every_route
+def test_a_task_whose_name_has_spaces_can_have_a_policy(request, route, tmp_path):
+    name = "Send daily digest"
+    policy = Policy(key="tenant", concurrency=1, limit="api", rate="1000/s", unique=Unique(key="*"))
+    stores = stores_of_route(request, route)
+    shop = Shop(tmp_path, *stores, tasks={name: policy}, limits={"api": SharedLimit(concurrency=2)})
+    request.addfinalizer(shop.close)
+    assert [problem for problem in check(shop.plan) if problem.severity == "error"] == []
+
+    @shop.app.task(name=name, shared=False)
+    def digest(name, tenant):
+        shop.note(name)
+
+    apply_policies_to_all_tasks(shop.app)
+    for call in ("first", "second", "second"):
+        digest.delay(call, "acme corp")
+    waiting = [(it.name, it.key, it.waiting) for it in Operator(shop.app).limits() if it.waiting]
+    assert waiting == [(name, "acme corp", 1)]
+    shop.drain()
+    assert shop.ran == ["first", "second"]
