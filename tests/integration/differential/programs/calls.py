@@ -434,6 +434,23 @@ def router_function():
     return [read_queue.delay(urgent=True).get(), read_queue.delay(urgent=False).get()]
 
 
+@program("video")
+def queue_with_its_own_exchange():
+    return read_queue.apply_async(exchange="media", routing_key="video").get()
+
+
+@shared_task(bind=True)
+def handle_event(self, log):
+    note(log, self.request.delivery_info["routing_key"])
+    if not self.request.retries:
+        raise self.retry(countdown=0, queue="other")
+
+
+@program(effects=["order.paid", "other"])
+def task_reads_its_topic(log):
+    handle_event.apply_async((log,), queue="orders", routing_key="order.paid", countdown=0.05)
+
+
 @program("other")
 def queue_object():
     return read_queue.apply_async(queue=current_app.amqp.queues["other"]).get()
