@@ -15,9 +15,10 @@ from celery.result import ResultSet
 lazy from celery import Celery
 
 from celeriac.errors import SendingError
+from celeriac.internals.celery import resolve_app_proxy
 from celeriac.internals.django import connections_in_transaction, is_in_test_transaction, uncommitted_task_ids
 from celeriac.lazy_names import loaded_names
-from celeriac.message import TaskMessage
+from celeriac.message import TaskMessage, wire
 from celeriac.publish.continuations import is_continuation
 from celeriac.publish.fallback import (
     COMMIT_ACTION,
@@ -198,6 +199,7 @@ def _find_uncommitted_ids() -> Collection[str]:
 class CommittedResult:
     """An `AsyncResult` mixin that refuses to wait for a call of the caller's own open transaction."""
 
+    app: Celery
     id: str
     _reads_before_commit = 0
     _first_read_at = 0.0
@@ -205,6 +207,7 @@ class CommittedResult:
     def get(self, *args: object, **options: object) -> Any:
         """Wait for the task, and return its value or raise its exception."""
         _require_commit(self)
+        self._wait_for_relay()
         base: Any = super()
         return base.get(*args, **options)
 
@@ -214,6 +217,7 @@ class CommittedResult:
         uncommitted = _find_uncommitted_ids()
         task_id = _find_awaited_id(self, uncommitted) if uncommitted else None
         if task_id is None:
+            self._wait_for_relay()
             base: Any = super()
             return base._get_task_meta()
         self._reads_before_commit += 1
@@ -225,6 +229,15 @@ class CommittedResult:
             raise _endless_wait_error(task_id)
         # The backend may still have the result of an earlier call with this id.
         return {"task_id": self.id, "status": states.PENDING, "result": None}
+
+    def _wait_for_relay(self) -> None:
+        """Let this process's relay delete the earlier result of a reused id, after a commit without a hook."""
+        if (
+            RELAY_WAITS
+            and not wire.is_random_id(self.id)
+            and (wait := RELAY_WAITS.get(resolve_app_proxy(self.app)))
+        ):
+            wait()
 
 
 class CommittedGroupResult:

@@ -228,3 +228,12 @@ def test_a_refused_send_keeps_the_result_of_its_id(make_app, way):
     with pytest.raises(QueueFull):
         sends[way]()
     assert app.AsyncResult("report").get(timeout=60) == "January"
+
+
+def test_a_relay_deletes_the_earlier_result_of_a_reused_id(engine, make_app):
+    app = make_app()
+    app.backend.mark_as_done("report", "January")
+    with engine.begin() as connection, celeriac.outbox(connection):
+        app.tasks["post"].apply_async(["ann"], task_id="report")
+    relay(app)
+    assert app.AsyncResult("report").state == "PENDING"
