@@ -112,6 +112,13 @@ def test_an_encrypted_key_is_stored_as_a_digest_and_retired_by_its_value(shop):
     assert (Operator(shop.app).retire_key("acme"), overdue_keys(shop)) == (True, [])
 
 
+def test_an_erased_key_is_forgotten(shop):
+    back_up(shop, "acme", then="20h")
+    back_up(shop, "globex", then="7h")
+    Operator(shop.app).erase(key="acme")
+    assert overdue_keys(shop) == []
+
+
 def test_a_task_is_overdue_although_its_app_cannot_be_imported(shop):
     def fail():
         raise AppError("APP-001", "broken", fix="repair it")
