@@ -11,6 +11,7 @@ from contextlib import suppress
 from types import CodeType
 
 from celeriac.system.pool_process import SLOT
+from celeriac.system.task_context import note_variables_of_function
 from celeriac.system.threads import is_main_thread
 
 type Restore = Callable[[], None]
@@ -87,7 +88,11 @@ def _current_event_loop() -> asyncio.AbstractEventLoop | None:
 
 
 #: Each saves a part of a thread's state, and returns the function that restores it. Frameworks add their own.
-THREAD_STATE: list[Callable[[], Restore]] = [_save_decimal_context, _save_event_loop]
+THREAD_STATE: list[Callable[[], Restore]] = [
+    _save_decimal_context,
+    _save_event_loop,
+    note_variables_of_function,
+]
 _umask = [0o077]
 
 

@@ -61,16 +61,21 @@ assert change.delay(False).get(60) == "live"
 assert describe.delay().get(60) == before
 """
 CONTEXT_TASKS = """\
+import functools, types
 from contextvars import ContextVar
 import celeriac
+from celery import signals
 
-tenant, client = ContextVar("tenant"), ContextVar("client")
+tenant, client, region = ContextVar("tenant"), ContextVar("client"), ContextVar("region")
+set_up = functools.cache(lambda: region.set("eu"))
+signals.task_prerun.connect(lambda **_: set_up(), weak=False)
 
 @celeriac.task
 def visit():
-    seen = tenant.get("nobody"), client.get(None) is not None
-    tenant.set("ann")
+    seen = tenant.get("nobody"), client.get(None) is not None, region.get()
+    tenant.set(types.SimpleNamespace(name="ann"))
     client.set(object())
+    region.set("us")
     return seen
 """
 VISIT_TWICE = "from shop_tasks import visit; print([visit.delay().get(60) for _ in range(2)])"
@@ -174,7 +179,7 @@ def test_a_context_variable_ends_with_its_task_unless_it_holds_a_client(project,
 
     seen = shop.run(sys.executable, "-c", VISIT_TWICE).stdout.strip()
 
-    assert seen == str([["nobody", False], ["nobody", True]])
+    assert seen == str([["nobody", False, "eu"], ["nobody", True, "eu"]])
 
 
 def test_the_settings_of_a_module_that_a_task_imports_are_kept(project):
