@@ -16,7 +16,7 @@ lazy from celery import Celery
 
 from celeriac.errors import SendingError
 from celeriac.internals.celery import resolve_app_proxy
-from celeriac.internals.django import connections_in_transaction, is_in_test_transaction, uncommitted_task_ids
+from celeriac.internals.django import connections_in_transaction, is_in_test_transaction, uncommitted_calls
 from celeriac.lazy_names import loaded_names
 from celeriac.message import TaskMessage, wire
 from celeriac.publish.continuations import is_continuation
@@ -172,24 +172,24 @@ class _Transaction(Protocol):
 _thread = ProcessLocal(threading.local)
 
 
-def _ids_by_transaction() -> WeakKeyDictionary[_Transaction, set[str]]:
+def _ids_by_transaction() -> WeakKeyDictionary[_Transaction, dict[str, list[float]]]:
     """Return the task ids that this thread has sent in each of its SQLAlchemy transactions."""
     local = _thread.get()
     if not hasattr(local, "ids"):
         local.ids = WeakKeyDictionary()
-    ids: WeakKeyDictionary[_Transaction, set[str]] = local.ids
+    ids: WeakKeyDictionary[_Transaction, dict[str, list[float]]] = local.ids
     return ids
 
 
 def note_uncommitted(messages: Sequence[TaskMessage], transaction: _Transaction) -> None:
     """Record that this thread must not wait for some calls while a SQLAlchemy transaction is active."""
-    _ids_by_transaction().setdefault(transaction, set()).update(
-        message.id for message in messages if message.is_task
-    )
+    calls = _ids_by_transaction().setdefault(transaction, {})
+    calls |= {message.id: [] for message in messages if message.is_task}
 
 
-def _find_uncommitted_ids() -> Collection[str]:
-    found = uncommitted_task_ids() if is_in_django_transaction() else set()
+def _find_uncommitted_ids() -> dict[str, list[float]]:
+    """Return the ids of the caller's uncommitted calls, each with the times at which its result has been read."""
+    found = uncommitted_calls() if is_in_django_transaction() else {}
     for transaction, task_ids in _ids_by_transaction().items():
         if transaction.is_active:
             found |= task_ids
@@ -201,8 +201,6 @@ class CommittedResult:
 
     app: Celery
     id: str
-    _reads_before_commit = 0
-    _first_read_at = 0.0
 
     def get(self, *args: object, **options: object) -> Any:
         """Wait for the task, and return its value or raise its exception."""
@@ -220,12 +218,9 @@ class CommittedResult:
             self._wait_for_relay()
             base: Any = super()
             return base._get_task_meta()
-        self._reads_before_commit += 1
-        self._first_read_at = self._first_read_at or time.monotonic()
-        if (
-            self._reads_before_commit >= _POLLING_READS
-            and time.monotonic() - self._first_read_at > _POLLING_S
-        ):
+        reads = uncommitted[task_id]
+        reads.append(time.monotonic())
+        if len(reads) >= _POLLING_READS and reads[-1] - reads[0] > _POLLING_S:
             raise _endless_wait_error(task_id)
         # The backend may still have the result of an earlier call with this id.
         return {"task_id": self.id, "status": states.PENDING, "result": None}

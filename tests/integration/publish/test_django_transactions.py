@@ -147,7 +147,7 @@ with transaction.atomic():
     result = pay.apply_async(["ann"], task_id="report")
     answer.append(result.state)
     try:
-        while not result.ready():
+        while not pay.AsyncResult("report").ready():
             time.sleep(0.05)
     except SendingError as error:
         answer.append(error.code)
@@ -169,6 +169,17 @@ for end in (transaction.rollback, transaction.commit):
     result = send(end.__name__)
     end()
 answer.append(result.get(timeout=100))
+"""
+BESIDE_ANOTHER_DATABASE = """
+from django.db import transaction
+from shop.tasks import pay
+
+for outer, inner in (("default", "other"), ("other", "default")):
+    with transaction.atomic(outer), transaction.atomic(inner):
+        pay.delay_on_commit("ann")
+        transaction.set_rollback(True, "other")
+with pay.app.connection_for_write() as broker, broker.SimpleQueue("default") as queue:
+    answer = queue.qsize()
 """
 SECOND_APP = """
 import celeriac
@@ -301,6 +312,16 @@ def test_a_process_that_must_exit_without_sending_a_committed_call_fails(project
     assert done.stdout.splitlines() == ["committed", "the other exit handlers have run"]
     assert "the committed shop.pay[order-7] is lost" in done.stderr
     assert done.returncode == 1
+
+
+@pytest.mark.parametrize(("on_commit", "sent"), [("false", 2), ("true", 0)])
+def test_delay_on_commit_follows_only_the_default_database_if_the_plan_sends_as_celery_does(
+    project, on_commit, sent
+):
+    other = 'DATABASES["other"] = {**DATABASES["default"], "NAME": BASE_DIR / "other.db"}\n'
+    site = DjangoSite(project(plan=f"{PLAN}[sending]\non_commit = {on_commit}\n"), other)
+
+    assert site.ask(BESIDE_ANOTHER_DATABASE) == sent
 
 
 def test_an_uncommitted_call_with_a_reused_id_is_pending_and_cannot_be_polled(project):

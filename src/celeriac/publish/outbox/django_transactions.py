@@ -1,6 +1,6 @@
 """Makes sends wait for Django's open transactions, and insures them in the last of those to commit."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -32,10 +32,17 @@ _lookups: dict[tuple[str, ...], dict[Any, Any]] = {}
 
 
 class OpenTransactions:
-    """An `OutboxMessageStore` for the caller's open transactions. Without any, a send counts as committed."""
+    """An `OutboxMessageStore` for the caller's open transactions. Without any, a send counts as committed.
+
+    Args:
+        find_followed: Returns the connections for whose commits a send waits.
+    """
 
     is_open = True
     has_hook = True
+
+    def __init__(self, find_followed: Callable[[], Sequence[Any]] = connections_in_transaction) -> None:
+        self._find_followed = find_followed
 
     @property
     def schedules(self) -> Mapping[str, Any]:
@@ -44,15 +51,15 @@ class OpenTransactions:
 
     def note_schedule(self, name: str, state: object) -> None:
         """Record the state that a stored schedule will have after the commit."""
-        mark_as_uncommitted(schedules={name: state})
+        mark_as_uncommitted(self._find_followed(), schedules={name: state})
 
     def store_messages(self, app: Celery, messages: Sequence[TaskMessage]) -> bool:
         """Hold messages until the transactions commit, or return False if they must be published immediately."""
         if not self.is_open or not all(belongs_to_transaction(app, message) for message in messages):
             return False
-        in_transaction = connections_in_transaction()
+        in_transaction = self._find_followed()
         if task_ids := {message.id for message in messages if message.is_task}:
-            mark_as_uncommitted(task_ids)
+            mark_as_uncommitted(in_transaction, task_ids)
         runtime = runtime_of(app)
         # The outbox of a test follows the atomic blocks of one database.
         is_followed = len(in_transaction) <= 1 and all(each.in_atomic_block for each in in_transaction)
