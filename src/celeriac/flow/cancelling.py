@@ -80,7 +80,10 @@ class Withdrawer(Protocol):
     """
 
     def withdraw_everywhere(self, ids: Sequence[str], limit: int | None = None) -> set[str]:
-        """Withdraw the waiting messages of these tasks, and return the ids of those that were found."""
+        """Withdraw the waiting messages of these tasks, and return the ids of those that were found.
+
+        With a limit of 0, the broker is left out.
+        """
 
     def withdraw_queued(self, ids: Sequence[str], limit: int | None = None) -> set[str]:
         """Do the same only in the broker's queues."""
