@@ -25,7 +25,7 @@ def note_relative_option(option: str, seconds: float) -> None:
 
 
 def take_relative_headers(message: TaskMessage) -> Mapping[str, float]:
-    """Return the seconds that have been noted for a message's headers. A refused send may have left other notes."""
+    """Return the seconds that have been noted for a message's headers. An earlier send may have left other notes."""
     noted = _RELATIVE.get()
     if not noted:
         return {}

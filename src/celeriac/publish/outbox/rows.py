@@ -63,7 +63,7 @@ def is_row_of(plan: Plan, table: Table) -> ColumnElement[bool]:
 
     name, broker = owner_of(plan)
     return or_(
-        part(_AFTER_FIELD_BYTES + len(_OWNER_FIELD), len(_OWNER_FIELD)) != _OWNER_FIELD,
+        part(_AFTER_FIELD_BYTES + len(_OWNER_FIELD), len(_OWNER_FIELD)).is_distinct_from(_OWNER_FIELD),
         part(_AFTER_FIELD_BYTES, _DIGEST_CHARS) == name,
         part(_AFTER_FIELD_BYTES - _DIGEST_CHARS, _DIGEST_CHARS) == broker,
     )
