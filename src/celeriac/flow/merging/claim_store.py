@@ -159,8 +159,9 @@ class UniquenessClaimStore:
     def claim_for_replayed_task(self, name: str, task_id: str, edition: int, queue: str) -> None:
         """Claim a name for a replayed task, unless another task has it."""
         now = self._now()
+        # A replay is no new call. With a `newest_at`, it would supersede the calls that have been waiting for it.
         replayed = UniquenessClaim(
-            task_id, edition, is_sent=True, since=now, newest_at=now, due=now, queue=queue, ran_before=True
+            task_id, edition, is_sent=True, since=now, due=now, queue=queue, ran_before=True
         )
         self._update_claim_atomically(
             name, lambda claim: (claim if claim and claim.task_id != task_id else replayed, None)
