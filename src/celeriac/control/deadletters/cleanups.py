@@ -44,7 +44,7 @@ def send_cleanups(
                 "LETTER-810",
                 f"dead letter {letter.id} was not discarded, because its cleanup could not be started: "
                 f"{error.message}",
-                fix="fix the cause, then discard the letter again",
+                fix="fix the cause, then discard the letter again. A replay would also run only the cleanup",
             )
         else:
             outcomes[letter.id] = None
