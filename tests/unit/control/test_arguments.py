@@ -21,7 +21,10 @@ ROWS = [{"n": 1, "password": "one"}, {"n": 2, "password": "two"}]
     ],
 )
 def test_unchanged_masks_keep_their_values(original, level, edited, expected):
-    assert restore_masked_values(edited, mask_arguments(original, level), original, "args") == expected
+    assert (
+        restore_masked_values(edited, mask_arguments(original, level, keeps_keys=True), original, "args")
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -34,8 +37,13 @@ def test_unchanged_masks_keep_their_values(original, level, edited, expected):
 )
 def test_an_ambiguous_mask_is_rejected(original, level, edited):
     with pytest.raises(ConsoleError, match="CONSOLE-038"):
-        restore_masked_values(edited, mask_arguments(original, level), original, "args")
+        restore_masked_values(edited, mask_arguments(original, level, keeps_keys=True), original, "args")
 
 
 def test_keys_that_are_data_are_masked_with_their_values():
-    assert mask_arguments([{"zoe@example.com": 1}, 12345678901, 5], "redacted") == ["***", "***", 5]
+    assert mask_arguments([{"zoe@example.com": 1}, 12345678901, 5], "redacted", keeps_keys=True) == [
+        "***",
+        "***",
+        5,
+    ]
+    assert mask_arguments([{"acme": 1}], "redacted", keeps_keys=False) == ["***"]

@@ -64,8 +64,8 @@ def test_audit_log_names_the_replayed_tasks(shop, letters):
 
 
 def test_audit_log_has_the_decision_of_an_approval_without_its_data(shop):
-    tell_event(shop.plan, shop.app, "approval", "7", {"approved": False, "amount": 300})
-    assert read_audit_log(shop.plan)[0].outcome.endswith("value: {'approved': False, 'amount': …}")
+    tell_event(shop.plan, shop.app, "approval", "7", {"approved": False, "acme": 300})
+    assert read_audit_log(shop.plan)[0].outcome.endswith("value: {'approved': False}")
 
 
 @pytest.mark.parametrize(("role", "sees_numbers"), [("viewer", False), ("admin", True)])
@@ -91,7 +91,7 @@ def test_forms_hide_numbers_and_keep_them_when_they_are_sent_back(tmp_path, monk
     with closing(application.state.site):
         client = TestClient(application)
         client.auth = ("ole", "word")
-        for path in (f"/tasks/{task_id}/edit", "/schedules/daily"):
+        for path in (f"/tasks/{task_id}/edit", "/set-schedule?name=daily"):
             page = client.get(path, headers={"accept": "text/html"})
             assert "price" in page.text
             assert "48151.5" not in page.text

@@ -99,8 +99,8 @@ def test_trace_headers_do_not_keep_a_call_from_running_again(app):
 
 
 def test_call_without_text_can_run_again_when_arguments_are_masked(app):
-    _, copy = run_again(app, [{"sku": 7}], worker_allows="redacted", recorder_allows="redacted")
-    assert copy.args == [{"sku": 7}]
+    _, copy = run_again(app, [[7, True]], {"source": 2}, worker_allows="redacted", recorder_allows="redacted")
+    assert (copy.args, copy.kwargs) == ([[7, True]], {"source": 2})
 
 
 @pytest.mark.parametrize(
@@ -111,6 +111,7 @@ def test_call_without_text_can_run_again_when_arguments_are_masked(app):
         ([{"password": "hunter22"}], {}, {}),
         ([1], {}, {"headers": {"api_token": "hunter22"}}),
         (["x" * 5000], {}, {}),
+        ([{"acme": 7}], {}, {"recorder_allows": "redacted"}),
         (["zoe"], {}, {"recorder_allows": "redacted"}),
         ([1], {}, {"recorder_allows": "redacted", "headers": {"tenant": "acme"}}),
         ([1], {}, {"worker_allows": "none"}),
