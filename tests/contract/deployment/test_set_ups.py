@@ -646,6 +646,29 @@ def sender_whose_queue_another_project_consumes(world):
 
 
 @set_up
+def service_sends_to_the_queue_of_another(world):
+    world.consume(world.start("worker"))
+    pools = {"web": Pool(queues=("posts",)), "shop": Pool(queues=("default",), replicas=0)}
+    blog = world.start(host="blog", name="blog", queues={"default": Queue(), "posts": Queue()}, pools=pools)
+    blog.send_task("plain")
+    assert forecast_from_servers(blog.celeriac.plan) == []
+    forget_former_stores(blog.celeriac.plan)
+    world.start("worker")
+
+
+@set_up
+def staging_sends_while_production_has_no_worker(world):
+    stop(world.start("worker", environment="production"))
+    for keys in ({"environment": "production"}, {}, {"name": "store", "environment": "production"}):
+        world.start(pools=POOLS, **keys).send_task("plain")
+    sender = world.start(pools=POOLS, environment="staging")
+    with refused("APP-960"):
+        sender.send_task("plain")
+    forget_former_stores(sender.celeriac.plan)
+    sender.send_task("plain")
+
+
+@set_up
 def canary_on_the_queue_of_production(world):
     world.consume(world.start("worker", environment="production"))
     with refused(r"(?s)APP-960.*canary needs the same name and CELERIAC_ENV"):

@@ -84,7 +84,8 @@ def forecast_from_records(plan: Plan, timeout_s: float = TIMEOUT_S) -> Iterator[
         yield _as_problem(rival)
     for occupied in OCCUPIED_STORES:
         occupancy = occupancy_of(plan, occupied, timeout_s)
-        if copied := occupancy.find_copied_work():
+        copied = occupancy.find_copied_work()
+        if copied and not (rival and rival.at == copied.at):
             yield _as_problem(copied)
         try:
             occupancy.require_no_rival()

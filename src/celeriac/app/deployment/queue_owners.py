@@ -15,7 +15,7 @@ from celeriac.errors import BrokerError, StartRefused
 from celeriac.flow.identity import short_sha256_digest
 from celeriac.lazy_names import loaded_names
 from celeriac.plan import Plan
-from celeriac.plan.brokers import capabilities_of, is_postgres_url
+from celeriac.plan.brokers import capabilities_of, is_host_local_store, is_postgres_url
 from celeriac.plan.default_files import store_named
 from celeriac.plan.stores import Store
 from celeriac.redaction import redacted_url
@@ -57,7 +57,7 @@ class QueueOwners:
         environment = short_sha256_digest(plan.environment)[:8] if plan.environment else ""
         self._own = _Owner(short_sha256_digest(plan.name)[:12], environment)
         if queues is None:
-            queues = {queue for pool in plan.pools.values() for queue in pool.queues}
+            queues = list_consumed_queues(plan)
         broker = capabilities_of(plan.broker)
         reports_consumers = broker.has_view or broker.has_management_api
         self._names = {
@@ -70,6 +70,19 @@ class QueueOwners:
     def list_taken(self) -> list[str]:
         """Return the queues that another deployment's workers are consuming."""
         return self._select_foreign(_select_consumed)
+
+    def list_closed_to_sends(self) -> list[str]:
+        """Return the taken queues, and those of a server whose workers have stopped but have another environment.
+
+        Another name alone closes no queue, because the plan may have been renamed.
+        """
+        closed = set(self.list_taken())
+        if not is_host_local_store(self._plan.broker):
+            for queue in self._names:
+                owner = self._owner_of(queue)
+                if owner and owner.name == self._own.name and owner.is_rival_of(self._own):
+                    closed.add(queue)
+        return sorted(closed)
 
     def find_rival(self) -> StartRefused | None:
         """Return an error if another deployment's workers are consuming one of the queues."""
@@ -111,6 +124,11 @@ class QueueOwners:
         return _ask_broker(self._plan, self._record.timeout_s, select, foreign) if foreign else []
 
 
+def list_consumed_queues(plan: Plan) -> set[str]:
+    """Return the queues of a plan's own workers. A pool without replicas can stand for another service's."""
+    return {queue for pool in plan.pools.values() if pool.replica_range.max for queue in pool.queues}
+
+
 def list_queues_with_tasks(plan: Plan, timeout_s: float = TIMEOUT_S) -> list[str]:
     """Return those of a plan's queues that have tasks in any state, or none if the broker is unavailable."""
     return _ask_broker(plan, timeout_s, _select_filled, list(plan.queues or [plan.default_queue]))
@@ -148,10 +166,11 @@ def taken_queues_error(plan: Plan, queues: Sequence[str]) -> StartRefused:
     """Return the error for a process whose queues another deployment's workers are consuming."""
     return StartRefused(
         "APP-960",
-        f"workers of a plan with another name or environment are consuming {format_names(queues, _MAX_NAMES)}, "
+        f"workers of a plan with another name or environment consume {format_names(queues, _MAX_NAMES)}, "
         "so each deployment would take the other's tasks.",
         at=redacted_url(plan.broker),
         fix="give this deployment its own broker, such as another Redis database, or queues with other names. "
+        "To only send to such a queue, list it only in a pool with replicas = 0. "
         "A canary needs the same name and CELERIAC_ENV as the other workers. "
         "If this deployment replaces the other one, as after a rename, run `celeriac move --forget` with this plan. "
         "A worker that was killed on another host counts until its lease ends",
