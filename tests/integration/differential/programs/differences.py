@@ -29,7 +29,9 @@ DIFFERENCES = {
         effects=["ran"],
     ),
     "processes.context_variable_from_a_cached_function": Difference(
-        "how-to/process-setup.md", "context variables that hold plain data", returns=["eu", None]
+        "how-to/process-setup.md",
+        "context variables that its function has set to plain data",
+        returns=["eu", None],
     ),
     "processes.decimal_context_from_a_cached_function": Difference(
         "how-to/process-setup.md", "restores the decimal context", returns=[5, 28]
@@ -56,5 +58,10 @@ DIFFERENCES = {
     ),
     "site.time_zone_from_a_cached_function": Difference(
         "how-to/process-setup.md", "Django's language and time zone", returns=["Europe/Berlin", "Asia/Tokyo"]
+    ),
+    "site.unserializable_call_on_commit_raises_after_the_commit": Difference(
+        "reference/sending.md",
+        "Arguments are serialized at the call, so an invalid one raises before the commit.",
+        returns=False,
     ),
 }
