@@ -13,6 +13,10 @@ class Difference:
     effects: list = field(default_factory=list)
 
 
+_SERIALIZED_AT_THE_CALL = (
+    "reference/sending.md",
+    "Arguments are serialized at the call, so an invalid one raises before the commit.",
+)
 _STARTED_WORK_EXPIRES = (
     "reference/endings.md",
     "A retry, a redelivery or a later part of a workflow fails instead, with errbacks and a dead letter.",
@@ -56,12 +60,13 @@ DIFFERENCES = {
     "retries.retry_after_the_expiry_does_not_run": Difference(
         *_STARTED_WORK_EXPIRES, returns="FAILURE TaskError"
     ),
+    "site.call_on_commit_sends_its_arguments_as_of_the_commit": Difference(
+        *_SERIALIZED_AT_THE_CALL, effects=[[1]]
+    ),
     "site.time_zone_from_a_cached_function": Difference(
         "how-to/process-setup.md", "Django's language and time zone", returns=["Europe/Berlin", "Asia/Tokyo"]
     ),
     "site.unserializable_call_on_commit_raises_after_the_commit": Difference(
-        "reference/sending.md",
-        "Arguments are serialized at the call, so an invalid one raises before the commit.",
-        returns=False,
+        *_SERIALIZED_AT_THE_CALL, returns=False
     ),
 }
